@@ -322,7 +322,7 @@ fn with_cors_headers(mut response: Response, origin: Option<HeaderValue>) -> Res
             ACCESS_CONTROL_EXPOSE_HEADERS,
             HeaderValue::from_static("x-obelysk-proof-id, x-request-id"),
         );
-        headers.insert(VARY, HeaderValue::from_static("origin"));
+        headers.append(VARY, HeaderValue::from_static("origin"));
     }
     response
 }

@@ -18,6 +18,7 @@ pub mod dashboard;
 mod engine;
 pub mod erase;
 mod error;
+mod gzip;
 mod health;
 mod id;
 pub mod keys;

@@ -2,13 +2,14 @@
 //! need no API key, unlike the API calls that they make.
 
 use crate::error::ApiError;
+use crate::gzip::{self, GzipCache};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REFERRER_POLICY,
     X_CONTENT_TYPE_OPTIONS,
 };
-use axum::http::{Response, StatusCode};
+use axum::http::{HeaderMap, Response, StatusCode};
 
 /// Content security policy: no external resources, and no code except our scripts and the
 /// verifier's WebAssembly modules.
@@ -64,6 +65,9 @@ const FILES: [(&str, &str, &[u8]); 18] = [
     ),
 ];
 
+/// The assets, for clients that accept gzip.
+static ENCODED_FILES: GzipCache = GzipCache::new();
+
 /// Serves the main page.
 pub async fn index() -> Response<Body> {
     static_response(HTML, INDEX_PAGE)
@@ -75,7 +79,10 @@ pub async fn cluster() -> Response<Body> {
 }
 
 /// Serves a script, style sheet or other asset.
-pub async fn asset(Path(name): Path<String>) -> Result<Response<Body>, ApiError> {
+pub async fn asset(
+    Path(name): Path<String>,
+    headers: HeaderMap,
+) -> Result<Response<Body>, ApiError> {
     let file = FILES.iter().find(|(known, ..)| *known == name);
     let missing = || {
         ApiError::new(
@@ -84,8 +91,12 @@ pub async fn asset(Path(name): Path<String>) -> Result<Response<Body>, ApiError>
             "the page has no such file",
         )
     };
-    file.map(|(_, content_type, bytes)| static_response(content_type, bytes))
-        .ok_or_else(missing)
+    let &(_, content_type, bytes) = file.ok_or_else(missing)?;
+    let response = gzip::vary(static_response(content_type, bytes));
+    if !gzip::is_accepted(&headers) {
+        return Ok(response);
+    }
+    (ENCODED_FILES.fill(response, name, || Ok(bytes.to_vec()))).await
 }
 
 /// Serves an embedded file under the content security policy.

@@ -6,7 +6,7 @@ use crate::id::{ProofId, random};
 use crate::proofs::{MAX_LISTED_PROOFS, Variant};
 use crate::receipt::Api;
 use crate::service::Service;
-use crate::{metrics, page};
+use crate::{gzip, metrics, page};
 use axum::Router;
 use axum::body::Body;
 use axum::extract::rejection::QueryRejection;
@@ -21,6 +21,7 @@ use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use obelysk_net::identity::unix_now;
 use obelysk_response::reply::error_body;
+use obelysk_response::verify::KEY_LIST_FILE;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -44,6 +45,7 @@ const MODEL_FILES: [&str; 9] = [
     "sentence.json",
     "classifier.json",
 ];
+const BINARY: &str = "application/octet-stream";
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 type HandlerResult = Result<Response<Body>, ApiError>;
@@ -160,7 +162,13 @@ async fn model_file(
     Path((name, file)): Path<(String, String)>,
     headers: HeaderMap,
 ) -> HandlerResult {
-    let folder = &service.model(&name, &caller)?.about.folder;
+    let model = service.model(&name, &caller)?;
+    // The model id does not cover this file. Verifiers compare it with their model key.
+    let key_list = service.recorder.proofs.key_list(&model.id);
+    if let Some(list) = key_list.filter(|_| file == KEY_LIST_FILE) {
+        return serve_file(move || Ok(list.write()), BINARY, None, &headers).await;
+    }
+    let folder = &model.about.folder;
     let Some(file) = MODEL_FILES
         .into_iter()
         .find(|known| *known == file && folder.join(known).is_file())
@@ -170,10 +178,18 @@ async fn model_file(
     let content_type = if file.ends_with(".json") {
         "application/json"
     } else {
-        "application/octet-stream"
+        BINARY
     };
     let path = folder.join(file);
-    serve_file(move || std::fs::read(path), content_type, None, &headers).await
+    let read = move || std::fs::read(path);
+    let response = if gzip::is_accepted(&headers) {
+        let response = [(CONTENT_TYPE, content_type)].into_response();
+        let name = format!("{}/{file}", model.about.name);
+        service.encoded_files.fill(response, name, read).await
+    } else {
+        serve_file(read, content_type, None, &headers).await
+    };
+    response.map(gzip::vary)
 }
 
 async fn chat(
@@ -285,6 +301,8 @@ struct ProofQuery {
     grammar: Option<String>,
     /// `true` if it keeps checkpoints. Every such verifier also accepts a conversation's proof.
     continued: Option<String>,
+    /// `compressed` if it wants the compressed proof, and no other.
+    form: Option<String>,
 }
 
 impl ProofQuery {
@@ -295,7 +313,9 @@ impl ProofQuery {
     }
 
     fn variant(&self) -> Variant {
-        if self.grammar.as_deref() == Some("1") {
+        if self.form.as_deref() == Some("compressed") {
+            Variant::Compressed
+        } else if self.grammar.as_deref() == Some("1") {
             Variant::Released
         } else if self.continued.as_deref() == Some("true") {
             Variant::Continued
@@ -378,19 +398,24 @@ async fn demand_proof(
     query: Result<Query<ProofQuery>, QueryRejection>,
 ) -> HandlerResult {
     let id = recall(&service, &id).await?;
-    let state = service
-        .recorder
-        .proofs
-        .state(id, caller.id())
-        .ok_or_else(proof_not_found)?;
-    let model_id = state["model_id"].as_str().unwrap_or_default();
     let query = ProofQuery::read(query)?;
-    service
-        .demand_proof(&caller, id, model_id, query.variant())
-        .await?;
+    demand(&service, &caller, id, query.variant()).await?;
     Ok(json_response(
         &wait_for_proof(&service, &caller, id, &query).await?,
     ))
+}
+
+/// Queues one proof of the caller's answer, unless it has that one or waits for it.
+async fn demand(
+    service: &Service,
+    caller: &Caller,
+    id: ProofId,
+    wanted: Variant,
+) -> Result<(), ApiError> {
+    let state = service.recorder.proofs.state(id, caller.id());
+    let state = state.ok_or_else(proof_not_found)?;
+    let model_id = state["model_id"].as_str().unwrap_or_default();
+    service.demand_proof(caller, id, model_id, wanted).await
 }
 
 /// Returns the inclusion proof of an answer's log entry, with the signed checkpoint.
@@ -437,11 +462,24 @@ async fn proof_file(
     if query.wait == 0 && query.variant() == Variant::Released && proofs.is_late(id) {
         query.wait = MAX_WAIT_S;
     }
+    // No compressed proof is made unasked, so asking for its file is the demand.
+    let is_compressed = query.variant() == Variant::Compressed;
+    if is_compressed {
+        demand(&service, &caller, id, Variant::Compressed).await?;
+    }
     let state = wait_for_proof(&service, &caller, id, &query).await?;
     let Some((path, digest)) = proofs.file_of(id, caller.id(), query.variant()) else {
+        let form = if is_compressed {
+            "&form=compressed"
+        } else {
+            ""
+        };
+        let advice = match state["reason"].as_str().filter(|_| is_compressed) {
+            Some(reason) => reason.to_owned(),
+            None => format!("GET /v1/proofs/{id}?wait=60{form} waits for it"),
+        };
         let text = format!(
-            "the proof is not available, its state is `{}`: GET /v1/proofs/{id}?wait=60 waits for \
-             it",
+            "the proof is not available, its state is `{}`: {advice}",
             state["state"].as_str().unwrap_or_default()
         );
         return Err(ApiError::new(
@@ -452,7 +490,7 @@ async fn proof_file(
     };
     serve_file(
         move || proofs.read_file(&path),
-        "application/octet-stream",
+        BINARY,
         Some(&digest),
         &headers,
     )

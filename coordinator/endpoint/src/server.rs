@@ -6,6 +6,7 @@ use crate::answers::AnswerRecorder;
 use crate::cluster::ClusterGeneration;
 use crate::config::{EndpointConfig, EndpointError, Prove, Sampling};
 use crate::erase::{self, LOG_FOLDER};
+use crate::gzip::GzipCache;
 use crate::health::Probes;
 use crate::keys::KeyFile;
 use crate::log::{DataKey, Log};
@@ -23,6 +24,7 @@ use axum::Router;
 use hyper_util::rt::TokioIo;
 use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
+use obelysk_gates::compressed::KeyList;
 use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_net::http::{self, BoundedListener};
 use obelysk_net::identity::{FolderLock, unix_now};
@@ -109,6 +111,9 @@ pub struct EndpointOptions {
     /// The state that the folder has joined, if several servers share one.
     #[doc(hidden)]
     pub shared: Option<SharedState>,
+    /// The key lists of the models whose proofs the prover compresses on demand.
+    #[doc(hidden)]
+    pub key_lists: Vec<KeyList>,
 }
 
 /// A running API server.
@@ -199,6 +204,7 @@ impl Endpoint {
             max_proof_bytes,
             proving_cluster,
             shared,
+            key_lists,
         } = options;
         let keys = KeyFile::in_folder(folder);
         config.validate(!keys.read()?.is_empty())?;
@@ -285,6 +291,7 @@ impl Endpoint {
         proofs.start_archiving();
         proofs.set_max_bytes(max_proof_bytes);
         proofs.set_refusals(refusals);
+        proofs.set_key_lists(key_lists);
         if let Some(limit) = max_in_flight {
             ProofQueue(proofs.clone()).set_max_in_flight(limit);
         }
@@ -352,6 +359,7 @@ impl Endpoint {
             default_sampling,
             continued_limits,
             responses,
+            encoded_files: GzipCache::new(),
             demand_lock: Arc::default(),
             probes: Probes::new(proving_cluster.filter(|_| config.prove != Prove::None)),
             started_unix_s: unix_now(),

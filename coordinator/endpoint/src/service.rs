@@ -13,6 +13,7 @@ use crate::answers::{
 };
 use crate::config::{EndpointConfig, Prove, Sampling};
 use crate::error::{self, ApiError};
+use crate::gzip::GzipCache;
 use crate::health::Probes;
 use crate::id::{ProofId, random};
 use crate::log::Kind;
@@ -30,6 +31,7 @@ use axum::http::header::{HeaderName, HeaderValue};
 use axum::http::{Response, StatusCode};
 use axum::response::IntoResponse as _;
 use axum::response::sse::{Event, KeepAlive, Sse};
+use obelysk_gates::compressed::KeyList;
 use obelysk_net::identity::unix_now;
 use obelysk_protocol::transcript::Digest;
 use obelysk_response::json::repair_surrogates;
@@ -87,6 +89,8 @@ pub struct Service {
     pub continued_limits: BTreeMap<Digest, TokenLimit>,
     /// Recent responses of the Responses API.
     pub responses: Arc<Responses>,
+    /// The models' files, for clients that accept gzip.
+    pub(crate) encoded_files: GzipCache,
     /// Serialises demands for proofs, each of which scans the log.
     pub demand_lock: Arc<tokio::sync::Mutex<()>>,
     /// The latest results of the health checks.
@@ -157,6 +161,12 @@ impl Service {
                 "max_continued_tokens": self.continued_limits.get(&model.id).map(|limit| limit.tokens),
             },
         });
+        let key_list = self.recorder.proofs.key_list(&model.id);
+        json["obelysk"]["compressed_proofs"] = key_list.is_some().into();
+        if let Some(list) = key_list {
+            json["obelysk"]["max_compressed_tokens"] = (list.max_tokens() + 1).into();
+            json["obelysk"]["known_key_list"] = KeyList::known(&model.id).is_some().into();
+        }
         if let Some(sampling) = self.abilities(model).default_sampling {
             json["obelysk"]["default_sampling"] = sampling.to_json();
         }

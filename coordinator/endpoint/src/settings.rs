@@ -23,6 +23,8 @@ pub struct EndpointSettings {
     pub max_proof_delay_s: u64,
     /// The limit on the size of the stored proofs; 0 for none.
     pub max_proof_bytes: u64,
+    /// Whether clients can demand compressed proofs.
+    pub compress: bool,
     /// The address of the port for monitoring; empty for none.
     pub metrics_listen: String,
     /// The bucket in which several servers share their state; empty for none.
@@ -85,6 +87,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for ConfigKeys<'_, A> {
                 "default_sampling" => self.settings.default_sampling = self.file.next_value()?,
                 "max_proof_delay_s" => self.settings.max_proof_delay_s = self.file.next_value()?,
                 "max_proof_bytes" => self.settings.max_proof_bytes = self.file.next_value()?,
+                "compress" => self.settings.compress = self.file.next_value()?,
                 "metrics_listen" => self.settings.metrics_listen = self.file.next_value()?,
                 "shared" => self.settings.shared = self.file.next_value()?,
                 "shared_key" => self.settings.shared_key = self.file.next_value()?,

@@ -89,6 +89,7 @@ mod security;
 mod seeds;
 mod serve_operations;
 mod served_chains;
+mod served_compressed;
 mod shared_state;
 mod signals;
 mod stand_in;

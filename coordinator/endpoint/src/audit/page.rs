@@ -333,6 +333,11 @@ fn render_answer(
                 let choices = escape_html(&serde_json::json!(choices).to_string());
                 html += &format!("<p>The answer had to be one of: <code>{choices}</code></p>");
             }
+            if let Some(positions) = constraint.token_choices() {
+                let ids = serde_json::json!(positions);
+                html +=
+                    &format!("<p>Its positions allowed these token ids: <code>{ids}</code></p>");
+            }
             if let Some(pattern) = constraint.pattern() {
                 let pattern = escape_html(pattern);
                 html += &format!("<p>The answer had to match: <code>{pattern}</code></p>");

@@ -30,6 +30,7 @@ fn can_be_archived(record: &Record) -> bool {
     record.released == State::NotRequested
         && record.preferred.is_none()
         && record.continued.is_none()
+        && record.compressed.is_none()
 }
 
 impl Inner {

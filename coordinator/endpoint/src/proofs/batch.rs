@@ -175,7 +175,8 @@ impl QueuedAnswer {
     /// Whether it never waits. A retry is proved alone, so that it cannot make others fail.
     fn is_proved_at_once(&self) -> bool {
         let is_step = self.variant == Variant::Continued && !self.turn.can_join;
-        is_step || self.failed_attempts > 0 || self.is_unchecked || !self.has_completion()
+        let is_single = is_step || self.variant == Variant::Compressed || !self.has_completion();
+        is_single || self.failed_attempts > 0 || self.is_unchecked
     }
 
     /// Whether it may be one of several sequences in a proof. A turn that waits for the next one

@@ -14,6 +14,7 @@ fn unserved_reason(wanted: Variant) -> String {
     let other = match wanted {
         Variant::Released => "with",
         Variant::Preferred | Variant::Continued => "without",
+        Variant::Compressed => return "its model is no longer served".to_owned(),
     };
     format!(
         "its model is no longer served: ask for its other proof, {other} \

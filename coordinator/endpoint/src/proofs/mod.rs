@@ -1,13 +1,14 @@
 //! Tracks the proofs of every answer: queued, in progress, proved, failed or expired.
 //!
-//! An answer gets its proof id before its first token. That id names up to three proofs: a continued
-//! one for clients that keep checkpoints, the one that other current verifiers prefer, and the one
-//! that released verifiers accept. Proofs that are unfinished at shutdown are made after the restart,
-//! from the answers in the log and the recorded outcomes.
+//! An answer gets its proof id before its first token. That id names up to four proofs: a continued
+//! one for clients that keep checkpoints, the one that other current verifiers prefer, the one that
+//! released verifiers accept, and a compressed one. Proofs that are unfinished at shutdown are made
+//! after the restart, from the answers in the log and the recorded outcomes.
 
 mod archive;
 mod backlog;
 mod batch;
+mod compressed;
 mod continued;
 mod conversation;
 mod demand;
@@ -29,6 +30,8 @@ pub(crate) use archive::MAX_LISTED_PROOFS;
 pub use backlog::{Backlog, ProofQueue, ProofShape};
 pub use batch::{Batch, Batching};
 #[doc(hidden)]
+pub use compressed::{Compression, compressions};
+#[doc(hidden)]
 pub use continued::{ContinueError, ContinuedProof};
 pub use forget::forget_texts;
 pub(crate) use forget::{delete_local_files, plan_erasure};
@@ -43,6 +46,7 @@ use crate::log::{AnswerDecoding, DataKey, Entry, Line, LogError, VERSION_DECODIN
 use crate::scope::{PUBLIC_KEY, Requester};
 use crate::shared::Replica;
 use batch::QueuedAnswer;
+use obelysk_gates::compressed::KeyList;
 use obelysk_net::backoff::Backoff;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::transcript::Digest;
@@ -89,6 +93,8 @@ struct Inner {
     parents: parents::Parents,
     /// For each model whose proofs this server cannot continue: the reason.
     refusals: BTreeMap<Digest, String>,
+    /// The key list of each model whose proofs this server compresses.
+    key_lists: BTreeMap<Digest, Arc<KeyList>>,
     /// The age at which proofs are deleted, once a prover has started.
     retention: Option<Duration>,
     /// Counts the steps of all provers, so that waiting clients see that the queue advances.
@@ -120,7 +126,7 @@ pub struct Proofs {
     /// Counts state changes, to wake long-polling clients.
     changed: watch::Sender<u64>,
     /// The outcomes of each variant.
-    outcomes: [Mutex<OutcomeLog>; 3],
+    outcomes: [Mutex<OutcomeLog>; Variant::ALL.len()],
     /// Held from writing a proof file until it is recorded, and while expired files are removed,
     /// because identical proofs share a file.
     files_lock: Mutex<()>,
@@ -221,6 +227,7 @@ impl Proofs {
         let (released_outcomes, mut released) = open_variant(folder, Variant::Released)?;
         let (preferred_outcomes, mut preferred) = open_variant(folder, Variant::Preferred)?;
         let (continued_outcomes, mut continued) = open_variant(folder, Variant::Continued)?;
+        let (compressed_outcomes, mut compressed) = open_variant(folder, Variant::Compressed)?;
         let mut pending = Vec::new();
         let mut unserved = 0;
         for (line, hash) in lines {
@@ -230,6 +237,7 @@ impl Proofs {
             let mut record = Record::new(inner.intern_key(&line.key), model, State::NotRequested);
             record.preferred = preferred.remove(&line.n);
             record.continued = continued.remove(&line.n);
+            record.compressed = compressed.remove(&line.n);
             match released.remove(&line.n) {
                 Some(state) => {
                     record.released = state;
@@ -278,7 +286,13 @@ impl Proofs {
             inner: Mutex::new(inner),
             wake: Condvar::new(),
             changed: watch::channel(0).0,
-            outcomes: [released_outcomes, preferred_outcomes, continued_outcomes].map(Mutex::new),
+            outcomes: [
+                released_outcomes,
+                preferred_outcomes,
+                continued_outcomes,
+                compressed_outcomes,
+            ]
+            .map(Mutex::new),
             files_lock: Mutex::new(()),
             models: models.to_vec(),
             folder: folder.to_owned(),
@@ -412,6 +426,9 @@ impl Proofs {
             .into();
         if wanted == Variant::Continued {
             json["continued"] = inner.continued_json(record, self.data_key.as_ref());
+        }
+        if wanted == Variant::Compressed {
+            Self::describe_compressed(&mut json, inner.key_lists.contains_key(&record.model));
         }
         Some(json)
     }

@@ -18,6 +18,7 @@ const fn version(variant: Variant) -> u8 {
         Variant::Released => 1,
         Variant::Preferred => 2,
         Variant::Continued => 3,
+        Variant::Compressed => 4,
     }
 }
 
@@ -140,9 +141,13 @@ pub struct OutcomeLog {
 }
 
 impl OutcomeLog {
-    /// Opens or creates the file and returns its outcomes. An incomplete last line is truncated.
-    pub fn open(folder: &Path, variant: Variant) -> Result<(Self, Vec<Outcome>), LogError> {
-        let path = folder.join(variant.folder()).with_extension("jsonl");
+    fn path(folder: &Path, variant: Variant) -> PathBuf {
+        folder.join(variant.folder()).with_extension("jsonl")
+    }
+
+    /// Returns the outcomes in a file's complete lines, and the length of those. It changes nothing.
+    pub fn read(folder: &Path, variant: Variant) -> Result<(Vec<Outcome>, u64), LogError> {
+        let path = Self::path(folder, variant);
         let lines = complete_lines(&path)?;
         let length = lines.last().map_or(0, |(_, end)| *end);
         let damaged = |number| LogError::Line {
@@ -160,6 +165,13 @@ impl OutcomeLog {
             .zip(&lines)
             .map(parse_outcome)
             .collect::<Result<_, _>>()?;
+        Ok((recorded, length))
+    }
+
+    /// Opens or creates the file and returns its outcomes. An incomplete last line is truncated.
+    pub fn open(folder: &Path, variant: Variant) -> Result<(Self, Vec<Outcome>), LogError> {
+        let path = Self::path(folder, variant);
+        let (recorded, length) = Self::read(folder, variant)?;
         let open = || {
             let file = OpenOptions::new()
                 .write(true)

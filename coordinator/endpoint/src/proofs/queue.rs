@@ -80,6 +80,7 @@ impl Inner {
         let has_other_entry = record.continued == Some(State::Queued);
         match (answer.released(), wanted) {
             (_, Variant::Continued) => return self.enqueue_continued(answer),
+            (_, Variant::Compressed) => return self.enqueue_compressed(answer),
             (Some(released), Variant::Released) => {
                 record.preferred.get_or_insert(State::Deferred);
                 answer = released;
@@ -204,7 +205,7 @@ impl Inner {
             return;
         };
         // A verifier polls before it demands a proof, and may go on to demand those of later turns.
-        record.is_awaited |= record.state(wanted).is_pending();
+        record.is_awaited |= wanted != Variant::Compressed && record.state(wanted).is_pending();
         let variant = record.resolve(wanted);
         let mut chain = None;
         for answer in &mut self.waiting {

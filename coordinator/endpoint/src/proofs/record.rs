@@ -25,10 +25,17 @@ pub enum Variant {
     Preferred,
     /// Its continued proof, which may inherit from an earlier one.
     Continued,
+    /// Its own proof as a padded statement, compressed.
+    Compressed,
 }
 
 impl Variant {
-    pub const ALL: [Self; 3] = [Self::Released, Self::Preferred, Self::Continued];
+    pub const ALL: [Self; 4] = [
+        Self::Released,
+        Self::Preferred,
+        Self::Continued,
+        Self::Compressed,
+    ];
 
     /// Returns the folder of the proofs. Their outcomes are in this name with `.jsonl`.
     pub const fn folder(self) -> &'static str {
@@ -36,6 +43,7 @@ impl Variant {
             Self::Released => "proofs",
             Self::Preferred => "proofs-2",
             Self::Continued => "proofs-3",
+            Self::Compressed => "proofs-4",
         }
     }
 
@@ -45,6 +53,7 @@ impl Variant {
             Self::Released => "",
             Self::Preferred => "?scope=conversation&grammar=2",
             Self::Continued => "?scope=conversation&grammar=2&continued=true",
+            Self::Compressed => "?form=compressed",
         }
     }
 }
@@ -163,6 +172,8 @@ pub struct Record {
     pub preferred: Option<State>,
     /// `None` if no continued proof was planned.
     pub continued: Option<State>,
+    /// `None` unless a compressed proof was demanded.
+    pub compressed: Option<State>,
     /// Whether a client has waited for one of its proofs.
     pub is_awaited: bool,
     /// Whether its released proof comes later than the batching delay would make a client expect.
@@ -182,6 +193,7 @@ impl Record {
             released,
             preferred: None,
             continued: None,
+            compressed: None,
             is_awaited: false,
             is_late: false,
             is_unread: false,
@@ -198,6 +210,7 @@ impl Record {
     /// Returns the variant that a client gets if it asks for `wanted`.
     pub const fn resolve(&self, wanted: Variant) -> Variant {
         match (wanted, &self.preferred) {
+            (Variant::Compressed, _) => Variant::Compressed,
             (Variant::Continued, _)
                 if self.continued.is_some() && !self.has_failed_to_continue() =>
             {
@@ -215,7 +228,11 @@ impl Record {
     /// Returns the state that a client sees. A deferred proof expires with any other, so that
     /// only an explicit demand proves an old answer again.
     pub fn state(&self, wanted: Variant) -> &State {
-        let state = self.stored(self.resolve(wanted)).unwrap_or(&self.released);
+        let state = match self.stored(self.resolve(wanted)) {
+            Some(state) => state,
+            None if wanted == Variant::Compressed && self.entry.is_some() => &State::NotRequested,
+            None => &self.released,
+        };
         let mut all = Variant::ALL.into_iter().filter_map(|it| self.stored(it));
         let expired = all.find(|other| *state == State::Deferred && **other == State::Expired);
         expired.unwrap_or(state)
@@ -227,6 +244,7 @@ impl Record {
             Variant::Released => Some(&self.released),
             Variant::Preferred => self.preferred.as_ref(),
             Variant::Continued => self.continued.as_ref(),
+            Variant::Compressed => self.compressed.as_ref(),
         }
     }
 
@@ -235,6 +253,7 @@ impl Record {
             Variant::Released => self.released = state,
             Variant::Preferred => self.preferred = Some(state),
             Variant::Continued => self.continued = Some(state),
+            Variant::Compressed => self.compressed = Some(state),
         }
     }
 

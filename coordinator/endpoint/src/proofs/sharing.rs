@@ -72,6 +72,8 @@ pub(crate) struct RecordCopy {
     released: State,
     preferred: Option<State>,
     continued: Option<State>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    compressed: Option<State>,
     is_late: bool,
     is_unread: bool,
 }
@@ -338,6 +340,8 @@ impl Proofs {
             record.released = copy.released;
             record.preferred = copy.preferred;
             record.continued = copy.continued;
+            // The prover may have sent this copy before it served a demand.
+            record.compressed = copy.compressed.or(record.compressed.take());
             record.is_late = copy.is_late;
             record.is_unread = copy.is_unread;
             drop(inner);
@@ -401,13 +405,12 @@ impl Proofs {
                 continue;
             };
             let body = bodies.remove(&line.n);
-            if let Some(body) = body.filter(|_| line.prove && !record.has_outcome()) {
+            let promised = body.filter(|_| line.prove && !record.has_outcome());
+            let promised = promised.map(|body| QueuedAnswer::logged(id, record.model, line, body));
+            if promised.is_some() {
                 (record.released, record.preferred) = (State::NotRequested, None);
                 record.continued = None;
                 record.queued_unix_s = Some(line.t / 1000);
-                let answer = QueuedAnswer::logged(id, record.model, line, body);
-                inner.enqueue_default(answer);
-                continue;
             }
             // These were demanded, and are now demanded again.
             let is_queued = |it: &Variant| record.stored(*it) == Some(&State::Queued);
@@ -421,6 +424,9 @@ impl Proofs {
                 is_awaited: false,
             };
             (inner.sharing.requests).extend(demanded.into_iter().map(request));
+            if let Some(answer) = promised {
+                inner.enqueue_default(answer);
+            }
         }
         drop(inner);
         self.notify();
@@ -511,6 +517,7 @@ impl Proofs {
                 released: without_progress(&record.released),
                 preferred: record.preferred.as_ref().map(without_progress),
                 continued: record.continued.as_ref().map(without_progress),
+                compressed: record.compressed.as_ref().map(without_progress),
                 is_late: record.is_late,
                 is_unread: record.is_unread,
             })))

@@ -8,7 +8,7 @@ use crate::upstream::MAX_USUAL_TOLERANCE;
 use obelysk_protocol::circuit::lists::{self, MAX_LONG_MASK_VALUES, MAX_MASK_VALUES};
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
-use obelysk_protocol::verifier::{CompletionScore, VerifyOptions, verify};
+use obelysk_protocol::verifier::{CompletionScore, Rejection, Verdict, VerifyOptions, verify};
 
 /// Whether the model generates the batch's answers under the batch's decoding, which is not the one
 /// with which they were generated.
@@ -78,12 +78,21 @@ pub fn verify_batch_proof(
     batch: &Batch,
     proof: Vec<u8>,
 ) -> Result<Vec<u8>, ProveError> {
-    // The scores are compared below, and have each answer's decoding and masks.
-    let options = VerifyOptions::any_statement()
+    let verdict = verify(&model.about.registered, &proof, &batch_options(batch));
+    check_verdict(batch, verdict).map(|()| proof)
+}
+
+/// Returns the options for a batch's proof. [`check_verdict`] compares the scores, which have each
+/// answer's decoding and masks.
+pub fn batch_options(batch: &Batch) -> VerifyOptions {
+    VerifyOptions::any_statement()
         .any_masks(batch.decoding.constraint.is_some())
-        .any_decoding(true);
-    let verdict = verify(&model.about.registered, &proof, &options)
-        .map_err(|error| ProveError::Failed(error.to_string()))?;
+        .any_decoding(true)
+}
+
+/// Checks that a proof has passed, and covers exactly this batch.
+pub fn check_verdict(batch: &Batch, verdict: Result<Verdict, Rejection>) -> Result<(), ProveError> {
+    let verdict = verdict.map_err(|error| ProveError::Failed(error.to_string()))?;
     let accepted = verdict.accepted();
     let is_plain = |score: &CompletionScore| {
         score.is_exact() && score.decoding().is_argmax() && score.logprob().is_none()
@@ -96,7 +105,7 @@ pub fn verify_batch_proof(
     };
     if (&accepted.ids, &accepted.sequences) == (&batch.ids, &batch.sequences) && has_expected_scores
     {
-        Ok(proof)
+        Ok(())
     } else {
         Err(ProveError::Failed(
             "the proof is of another input".to_owned(),

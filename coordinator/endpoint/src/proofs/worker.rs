@@ -2,6 +2,7 @@
 //! before it is stored.
 
 use super::batch::{self, Batch, Batching, QueuedAnswer};
+use super::compressed::CANNOT_COMPRESS;
 use super::continued::{ContinueError, ContinuedProof};
 use super::lineage::Lineage;
 use super::outcome::{Event, Outcome};
@@ -25,6 +26,9 @@ const MAX_TRIES: u32 = 5;
 const MAX_CONVERSATION_TRIES: u32 = 2;
 /// Number of failed attempts at a continued proof after which the answer gets one of format 4.
 const MAX_CONTINUED_TRIES: u32 = 2;
+/// Number of failed attempts after which a compressed proof is given up. Each takes long, and the
+/// client can take an ordinary proof instead.
+const MAX_COMPRESSED_TRIES: u32 = 2;
 /// The reason why a prover that does not say otherwise makes no continued proofs.
 const CANNOT_CONTINUE: &str = "this server's prover makes no continued proofs";
 /// The reason why an answer has only its continued proof.
@@ -96,6 +100,20 @@ pub trait Prover: Send {
     ) -> Result<ContinuedProof, ContinueError> {
         Err(ContinueError::Unsupported(CANNOT_CONTINUE.to_owned()))
     }
+
+    /// Proves a batch of one answer as a padded statement, and compresses the proof.
+    ///
+    /// # Errors
+    /// As [`Self::prove`].
+    #[doc(hidden)]
+    fn prove_compressed(
+        &mut self,
+        _model: &Model,
+        _batch: &Batch,
+        _on_progress: &dyn Fn(u8),
+    ) -> Result<Vec<u8>, ProveError> {
+        Err(ProveError::Failed(CANNOT_COMPRESS.to_owned()))
+    }
 }
 
 /// The next action of a proving thread.
@@ -135,6 +153,8 @@ pub fn work(
         };
         let outcome = if batch.variant == Variant::Continued {
             proofs.prove_continued(model, prover, &mut batch)
+        } else if batch.variant == Variant::Compressed {
+            proofs.prove_compressed(model, prover, &mut batch)
         } else if batch.answers().all(needs_links) {
             let reason = NEEDS_LINKS.to_owned();
             proofs.finish_batch(&batch, &Event::Failed { reason });
@@ -358,7 +378,9 @@ impl Proofs {
             self.notify();
         } else if batch.variant == Variant::Continued && tries >= MAX_CONTINUED_TRIES {
             self.fall_back(&batch, format!("its continued proof failed: {reason}"));
-        } else if tries >= MAX_TRIES {
+        } else if tries >= MAX_TRIES
+            || (batch.variant == Variant::Compressed && tries >= MAX_COMPRESSED_TRIES)
+        {
             self.finish_batch(&batch, &Event::Failed { reason });
         } else {
             self.requeue(batch.into_members().map(QueuedAnswer::after_failure));

@@ -62,7 +62,9 @@ impl Service {
         model_id: &str,
         wanted: Variant,
     ) -> Result<(), ApiError> {
-        if !self.recorder.proofs.can_demand(id, wanted) {
+        // The state of a compressed proof says why this server makes none.
+        let is_offered = wanted != Variant::Compressed || self.recorder.proofs.compresses(id);
+        if !is_offered || !self.recorder.proofs.can_demand(id, wanted) {
             return Ok(());
         }
         if self.config.prove == Prove::None {

@@ -2,18 +2,20 @@
 
 use super::ancestors::Ancestors;
 use super::batch::read_text;
-use super::expectations::explain_rejection;
+use super::expectations::{explain_rejection, read_key_list};
 use super::verify::{MAX_PROOF_BYTES, model_of_proof, print_warnings};
 use crate::cli::args::VerifyArgs;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::{Home, read_bounded};
 use crate::cli::common::output::{Out, hex};
 use clap::Args;
+use obelysk_gates::compressed::{self, Statement, is_compressed};
 use obelysk_node::ModelFolder;
-use obelysk_protocol::verifier;
+use obelysk_protocol::verifier::{self, VerifyOptions};
+use obelysk_runtime::compression;
 use obelysk_sdk::{
     Checkpoint, DefaultSampling, LogKey, Rejection, ResponseError, ResponseOptions,
-    ResponseVerifier, VerifiedResponse, Warnings,
+    ResponseVerifier, VerificationKey, VerifiedResponse, Warnings,
 };
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -109,15 +111,32 @@ pub fn run(
         home.are_weights_checked(given_model) || home.are_weights_checked(&model);
     options.source_checked = home.is_source_checked(given_model) || home.is_source_checked(&model);
     options.max_bytes = MAX_PROOF_BYTES;
-    let mut verifier = ResponseVerifier::new(model.id)
-        .options(options)
-        .files(&model.path)
-        .registration(model.registered.write())
-        .proof(proof);
+    let mut proofs = vec![proof];
     for file in &args.exchange.extra_proof {
         let proof = read_bounded(file, MAX_PROOF_BYTES)?;
         ancestors.add_proof(&proof);
-        verifier = verifier.proof(proof);
+        proofs.push(proof);
+    }
+    let key_list = args.key_list.as_deref().map(read_key_list).transpose()?;
+    let is_given = args.key.is_some() || key_list.is_some();
+    let key = match &proofs[..] {
+        _ if is_given && !proofs.iter().all(|proof| is_compressed(proof)) => {
+            Err(compressed::not_compressed())
+        }
+        [proof] if !is_given && is_compressed(proof) => derive_key(out, home, &model, proof),
+        _ => Ok(args.key),
+    };
+    options.key = match key {
+        Ok(key) => key,
+        Err(reason) => return reject(out, &model, reason.into(), caveats, None),
+    };
+    let mut verifier = ResponseVerifier::new(model.id)
+        .options(options)
+        .files(&model.path)
+        .registration(model.registered.write());
+    verifier = proofs.into_iter().fold(verifier, ResponseVerifier::proof);
+    if let Some(list) = key_list {
+        verifier = verifier.key_list(list);
     }
     let mut checkpoints: Vec<_> = ancestors.checkpoints().cloned().collect();
     let outcome = verifier.verify_from(read_text(request)?, read_body(response)?, &mut checkpoints);
@@ -153,6 +172,29 @@ pub fn run(
     ancestors.save(checkpoint)?;
     print(out, &verified, &options, &ancestors, checkpoint);
     Ok(())
+}
+
+/// Returns the key that the registration gives a compressed proof's statement. Deriving it is slow, so the proof must
+/// first pass under the key that it names.
+fn derive_key(
+    out: &Out,
+    home: &Home,
+    model: &ModelFolder,
+    proof: &[u8],
+) -> Result<Option<VerificationKey>, verifier::Rejection> {
+    let mut derived = None;
+    let derive = |statement: &Statement| {
+        Ok(*derived.insert(compression::key(
+            out,
+            Some(home),
+            &model.registered,
+            statement,
+        )?))
+    };
+    // The statement is compared with the request later.
+    let options = VerifyOptions::any_statement().any_masks(true);
+    compressed::verify(&model.registered, &model.id, proof, &options, derive)?;
+    Ok(derived)
 }
 
 /// Reads a response without changing its line ends or its marks, of which the verifier must judge.
@@ -240,6 +282,9 @@ fn print(
         format_args!("{:.1} bits", verified.security_bits),
     );
     out.field("model id", &verified.model_id);
+    if let Some(derivation) = verified.choices.iter().find_map(|it| it.derivation) {
+        out.field("derivation", derivation);
+    }
     if verified.receipt {
         out.field("receipt", "signed with the log's key");
     }

@@ -97,6 +97,10 @@ pub struct EndpointArgs {
     /// directly.
     #[arg(long)]
     pub released_proofs: bool,
+    /// Let clients demand the compressed proof of a greedy answer, which has 0.4 MB for any model. Unless
+    /// a model is a known one, its key list is derived at the first start, which takes minutes.
+    #[arg(long)]
+    pub compress: bool,
     /// File with a chat or completion request whose prompt is no secret, such as a system prompt and
     /// its tools. It is proved once, and every client's continued proofs may start from it. Can be
     /// repeated.

@@ -6,6 +6,7 @@ pub mod audit;
 pub mod audit_check;
 mod backlog;
 pub mod calibrate;
+mod compressing;
 pub mod home_key;
 mod key_usage;
 pub mod keys;

@@ -31,6 +31,9 @@ use std::sync::Arc;
 /// Job priority. It is below the default, because no client is blocked on these proofs.
 const PRIORITY: u8 = 3;
 
+/// The percentage of a compressed proof's progress that its padded proof stands for.
+const PADDED_PERCENT: u16 = 30;
+
 /// The location at which proofs are computed.
 pub enum ProvingLocation {
     /// On this many local node processes.
@@ -100,6 +103,17 @@ impl BatchProver {
                 ..self
             }
         }
+    }
+
+    fn job_of(&self, model: &Model, batch: &Batch) -> JobSpec {
+        JobSpec {
+            model: model.id,
+            mode: self.mode,
+            ids: batch.ids.clone(),
+            sequences: batch.sequences.clone(),
+            permit: None,
+        }
+        .with_lists(&batch.lists())
     }
 
     /// Returns the local cluster for this model, starting it or replacing another model's if
@@ -240,14 +254,7 @@ impl Prover for BatchProver {
         batch: &Batch,
         on_progress: &dyn Fn(u8),
     ) -> Result<Vec<u8>, ProveError> {
-        let spec = JobSpec {
-            model: model.id,
-            mode: self.mode,
-            ids: batch.ids.clone(),
-            sequences: batch.sequences.clone(),
-            permit: None,
-        }
-        .with_lists(&batch.lists());
+        let spec = self.job_of(model, batch);
         match model.about.registered.epoch {
             Some(_) => self.prove_with_permit(
                 model,
@@ -259,6 +266,26 @@ impl Prover for BatchProver {
             ),
             None => self.submit(model, &spec, on_progress),
         }
+    }
+
+    fn prove_compressed(
+        &mut self,
+        model: &Model,
+        batch: &Batch,
+        on_progress: &dyn Fn(u8),
+    ) -> Result<Vec<u8>, ProveError> {
+        let registered = &model.about.registered;
+        let spec = JobSpec {
+            mode: JobMode::choose(None, registered).id(),
+            ..self.job_of(model, batch)
+        };
+        let spec = (spec.padded(registered)).map_err(|it| ProveError::Failed(it.to_string()))?;
+        let report = |from: u16, to: u16, percent: u8| {
+            on_progress((from + (to - from) * u16::from(percent) / 100) as u8);
+        };
+        let proof = self.submit(model, &spec, &|percent| report(0, PADDED_PERCENT, percent))?;
+        let on_progress = |percent| report(PADDED_PERCENT, 100, percent);
+        super::compressing::compress(&self.home, &self.location, registered, &proof, &on_progress)
     }
 
     fn concurrent(&self) -> Vec<Box<dyn Prover>> {

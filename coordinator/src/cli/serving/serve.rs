@@ -5,7 +5,7 @@ use super::args::EndpointArgs;
 use super::backlog::{BacklogMonitor, INITIAL_IN_FLIGHT, MAX_IN_FLIGHT};
 use super::memory::Workload;
 use super::prover::{BatchProver, proving_location};
-use super::shared;
+use super::{compressing, shared};
 use crate::cli::cluster::coordinator::daemon;
 use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::{Code, Failure};
@@ -26,6 +26,7 @@ use obelysk_runtime::inference::generation_devices::GenerationDevices;
 use obelysk_runtime::inference::products;
 use obelysk_runtime::models::model_files::ModelFiles;
 use serde_json::json;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,6 +69,12 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     if config.models.is_empty() {
         return Err(Failure::input(
             "no model to serve: give --model, or set `models` in the settings file",
+        ));
+    }
+    let compresses = args.compress || settings.compress;
+    if compresses && config.prove == Prove::None {
+        return Err(Failure::input(
+            "a server that makes no proofs cannot compress any: remove --compress or --prove none",
         ));
     }
     let ensure_encrypted = || match args.encrypt_log {
@@ -168,6 +175,9 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         }
         models.push(model);
     }
+    if compresses {
+        options.key_lists = compressing::key_lists(out, home, &models)?;
+    }
     let (shared, data_key) = own_state.map_or_else(open_state, Ok)?;
     let key_file = data_key
         .is_some()
@@ -175,6 +185,9 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let names_and_ids: Vec<_> = models
         .iter()
         .map(|model| (model.name.clone(), hex(&model.registered.id())))
+        .collect();
+    let model_keys: BTreeMap<String, String> = (options.key_lists.iter())
+        .map(|list| (hex(&list.model_id()), list.model_key().to_string()))
         .collect();
     let max_delay_s = args.max_proof_delay.unwrap_or(settings.max_proof_delay_s);
     let max_delay = (max_delay_s > 0).then(|| Duration::from_secs(max_delay_s));
@@ -263,7 +276,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         let metrics = (endpoint.metrics_address()).map(|it| format!("http://{it}/metrics"));
         let models: Vec<_> = names_and_ids
             .iter()
-            .map(|(name, id)| json!({ "name": name, "model_id": id }))
+            .map(|(name, id)| json!({ "name": name, "model_id": id, "model_key": model_keys.get(id) }))
             .collect();
         out.json(
             &json!({ "address": address, "models": models, "state": state, "key_file": key_file, "upstream": engine, "metrics": metrics, "shared": shared_url }),
@@ -275,6 +288,9 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         }
         for (name, id) in &names_and_ids {
             out.field("model", format_args!("{name} {id}"));
+            if let Some(key) = model_keys.get(id) {
+                out.field("model key", key);
+            }
         }
         if let Some(engine) = engine {
             out.field("upstream", format_args!("{engine}; verify its answers with --tolerance"));

@@ -37,7 +37,7 @@ use tokio::task::JoinSet;
 
 /// Nice value for `--gentle`. The node gets about a tenth of a contended core and all of an idle
 /// one.
-const GENTLE_NICE: i32 = 10;
+pub const GENTLE_NICE: i32 = 10;
 
 /// The folder, in the first node's state folder, that has those of the other nodes.
 const FURTHER_NODES_FOLDER: &str = "cards";

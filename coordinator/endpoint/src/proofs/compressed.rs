@@ -1,0 +1,177 @@
+//! Makes the compressed proof of one answer, as a padded statement (`docs/specification/padded.md`).
+//!
+//! It is made only on demand, and never stands in for another proof of the answer. A client whose
+//! answer has none reads the reason, and asks for an ordinary one.
+
+use super::batch::{Batch, QueuedAnswer};
+use super::conversation::Turn;
+use super::outcome::{Outcome, OutcomeLog};
+use super::statement::{batch_options, check_verdict, is_generated, measure_batch};
+use super::{Inner, Proofs, ProveError, Prover, State, Variant};
+use crate::id::ProofId;
+use crate::log::LogError;
+use crate::model::Model;
+use obelysk_gates::compressed::{self, KeyList};
+use obelysk_protocol::circuit::padded::Padded;
+use obelysk_protocol::circuit::{PublicInput, lists};
+use obelysk_protocol::transcript::Digest;
+use serde_json::Value;
+use std::path::Path;
+use std::sync::Arc;
+
+/// The reason why a model without a key list has no compressed proofs.
+pub(super) const CANNOT_COMPRESS: &str = "this server makes no compressed proofs of this model, which its operator can change with --compress";
+
+/// A compressed proof that a client has demanded and received, for billing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Compression {
+    /// The answer's number in the log.
+    pub entry: u64,
+    /// The time at which its proof was ready.
+    pub unix_s: u64,
+}
+
+/// Lists the compressed proofs of a state folder, also the expired ones. Its server may be running.
+///
+/// # Errors
+/// Their outcomes cannot be read.
+pub fn compressions(folder: &Path) -> Result<Vec<Compression>, LogError> {
+    let (outcomes, _) = OutcomeLog::read(folder, Variant::Compressed)?;
+    let states = outcomes.into_iter().flat_map(Outcome::states);
+    let made = states.filter_map(|(entry, state)| {
+        let unix_s = state.proof()?.unix_s;
+        Some(Compression { entry, unix_s })
+    });
+    Ok(made.collect())
+}
+
+/// Returns the reason why an answer cannot be compressed, as far as it shows without the model.
+fn obstacle(answer: &QueuedAnswer, list: &KeyList) -> Option<String> {
+    let decoding = &answer.decoding;
+    let max_tokens = list.max_tokens() as usize;
+    let reason = if answer.sequence.sampling.is_some() {
+        "the answer is sampled, and only greedy ones are compressed: send a temperature of 0".into()
+    } else if !decoding.parameters.is_plain() || decoding.scores_prompt {
+        "an answer with a penalty, a bias or log-probabilities cannot be compressed".into()
+    } else if answer.ids.len().saturating_sub(1) > max_tokens {
+        format!("the prompt and the answer exceed the {max_tokens} tokens of the key list")
+    } else {
+        return None;
+    };
+    Some(reason)
+}
+
+impl Inner {
+    /// Queues an answer's compressed proof. A refusal is not stored, because it costs nothing to repeat.
+    pub(super) fn enqueue_compressed(&mut self, mut answer: QueuedAnswer) {
+        let refusal = match self.key_lists.get(&answer.model) {
+            Some(list) => obstacle(&answer, list),
+            None => Some(CANNOT_COMPRESS.to_owned()),
+        };
+        if let Some(reason) = refusal {
+            return self.set_state(answer.id, Variant::Compressed, State::Failed(reason));
+        }
+        answer.variant = Variant::Compressed;
+        answer.turn = Turn::default();
+        self.push(answer);
+    }
+}
+
+impl Batch {
+    /// Returns the reason why this measured batch is no padded statement, if it is none.
+    fn padding_error(&self, model: &Model) -> Option<String> {
+        let input = PublicInput {
+            ids: self.ids.clone(),
+            sequences: self.sequences.clone(),
+            output: lists::encode(&self.lists()),
+        };
+        let padded = Padded::new(&model.about.registered.descriptor, &input);
+        padded.err().map(|error| error.to_string())
+    }
+}
+
+/// Measures the statement of a batch of one answer. Returns the reason if it cannot be compressed.
+fn measure_padded(model: &Model, batch: &mut Batch) -> Result<Option<String>, ProveError> {
+    if model.limit().needs_links_for(batch.ids.len()) {
+        let reason = "this server can prove so long a text only in links, which are not compressed";
+        return Ok(Some(reason.to_owned()));
+    }
+    measure_batch(model, batch)?;
+    let Some(error) = batch.padding_error(model) else {
+        return Ok(None);
+    };
+    if batch.decoding.constraint.is_none() {
+        return Ok(Some(format!("the answer cannot be compressed: {error}")));
+    }
+    // The masks are too large for choices. If they changed no token, verifiers take a proof without them.
+    batch.decoding.constraint = None;
+    batch.measured.clear();
+    if !is_generated(model, batch)? {
+        let reason =
+            "the constraint changed the answer, and allows too many tokens for a compressed proof";
+        return Ok(Some(reason.to_owned()));
+    }
+    Ok(batch.padding_error(model))
+}
+
+impl Proofs {
+    /// Sets the key lists of the models whose proofs this server compresses.
+    pub(crate) fn set_key_lists(&self, lists: Vec<KeyList>) {
+        let entry = |list: KeyList| (list.model_id(), Arc::new(list));
+        self.inner().key_lists = lists.into_iter().map(entry).collect();
+    }
+
+    pub(crate) fn key_list(&self, model: &Digest) -> Option<Arc<KeyList>> {
+        self.inner().key_lists.get(model).cloned()
+    }
+
+    /// Whether this server could make an answer's compressed proof.
+    pub(crate) fn compresses(&self, id: ProofId) -> bool {
+        let inner = self.inner();
+        let record = inner.records.get(&id);
+        record.is_some_and(|record| inner.key_lists.contains_key(&record.model))
+    }
+
+    /// Adds to the state of an answer's compressed proof that this server understood the query. One that it
+    /// would never make is shown as failed, so that no client demands it.
+    pub(super) fn describe_compressed(state: &mut Value, compresses: bool) {
+        state["form"] = "compressed".into();
+        if !compresses && state["state"] != "proved" && state["state"] != "failed" {
+            state["state"] = "failed".into();
+            state["reason"] = CANNOT_COMPRESS.into();
+            state["progress"] = Value::Null;
+        }
+    }
+
+    /// Proves and compresses a batch of one answer, and stores the proof.
+    pub(super) fn prove_compressed(
+        &self,
+        model: &Model,
+        prover: &mut dyn Prover,
+        batch: &mut Batch,
+    ) -> Result<(), ProveError> {
+        let no_list = || ProveError::Failed(CANNOT_COMPRESS.to_owned());
+        let list = self.key_list(&model.id).ok_or_else(no_list)?;
+        if let Some(reason) = measure_padded(model, batch)? {
+            // This is no failure of the server, so it counts in no metric.
+            for answer in batch.answers() {
+                let state = State::Failed(reason.clone());
+                self.inner().set_state(answer.id, batch.variant, state);
+            }
+            self.notify();
+            return Ok(());
+        }
+        let on_progress = |percent: u8| self.set_progress(batch, percent);
+        let proof = prover.prove_compressed(model, batch, &on_progress)?;
+        let (registered, options) = (&model.about.registered, batch_options(batch));
+        let verdict =
+            compressed::verify(registered, &model.id, &proof, &options, |it| list.key(it));
+        check_verdict(batch, verdict)?;
+        let _files_guard = self.lock_files();
+        let event = self.store_proof(batch.variant, &proof)?;
+        self.end_backoff();
+        self.finish_batch(batch, &event);
+        Ok(())
+    }
+}
