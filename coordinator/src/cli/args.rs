@@ -697,11 +697,11 @@ pub struct VerifyArgs {
     pub model_id: Option<Digest>,
     /// Require a compressed proof under this key, instead of deriving one from the registration. Never take
     /// it from the prover. It may be the model key of a known model, or of `--key-list`.
-    #[arg(long, value_name = "HEX", conflicts_with_all = ["batch", "response"])]
+    #[arg(long, value_name = "HEX", conflicts_with = "batch")]
     pub key: Option<obelysk_sdk::VerificationKey>,
     /// Require a compressed proof of a padded answer under this key list, from `chain key --out`. Take it from the
     /// prover only if `--key` has its model key.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["batch", "response"])]
+    #[arg(long, value_name = "FILE", conflicts_with = "batch")]
     pub key_list: Option<PathBuf>,
     /// Opening file written by `prove --hide`. Reveals the hidden text and checks it against the
     /// proof.

@@ -31,7 +31,7 @@ fn key_list() -> KeyList {
 /// Returns the request that `plain.obk` answers.
 fn plain() -> Value {
     json!({
-        "model": "tiny", "messages": [{ "role": "user", "content": "Hi" }], "max_tokens": 3,
+        "model": "tiny", "messages": [{ "role": "user", "content": "Yes" }], "max_tokens": 3,
         "return_token_ids": true, "prove": false, "oldest_verifier": "0.2.2",
     })
 }
@@ -240,10 +240,7 @@ fn an_answer_that_cannot_be_compressed_gets_its_ordinary_proof_and_the_reason() 
     for (fields, reason) in [
         (json!({ "temperature": 0.7, "seed": 1 }), "sampled"),
         (json!({ "logprobs": true }), "log-probabilities"),
-        (
-            json!({ "guided_regex": "[A-Za-z0-9]{3}" }),
-            "changed the answer",
-        ),
+        (json!({ "guided_regex": "[^h]{3}" }), "changed the answer"),
     ] {
         let turn = exchange(&server, CHAT, &with(&plain(), fields));
         let path = format!("/v1/proofs/{}/proof.obk?form=compressed&wait=60", id(&turn));
@@ -323,6 +320,31 @@ fn verify_takes_a_response_with_a_compressed_proof_under_a_derived_or_given_key(
         "not compressed",
     );
     verify("plain.obk --key-list keys.obkl --key 0x1").expect(2);
+}
+
+#[test]
+#[ignore = "writes tests/golden/served-compressed-1"]
+fn write_the_stored_files() {
+    let (home, folder) = (grouped_home(), golden_path(FOLDER));
+    let server = Server::start(&home, &["--compress"]);
+    let _ = std::fs::remove_dir_all(&folder);
+    copy_private_folder(&home.path("home/cache/keys"), &folder.join("keys"));
+    download(
+        &server,
+        "/v1/models/tiny/keys.obkl",
+        &folder.join("keys.obkl"),
+    );
+    std::fs::write(folder.join("model.key"), key_list().model_key().to_string()).unwrap();
+    for (name, request) in [("plain", plain()), ("choices", choices())] {
+        let saved = exchange(&server, CHAT, &request);
+        assert_eq!(buy(&server.address, &saved).unwrap().not_compressed, None);
+        let path = format!("/v1/proofs/{}/proof.obk?form=compressed", id(&saved));
+        download(&server, &path, &folder.join(format!("{name}.obk")));
+        std::fs::write(folder.join(format!("{name}.json")), saved.to_string()).unwrap();
+    }
+    let proved = exchange(&server, CHAT, &with(&plain(), json!({ "prove": true })));
+    let path = format!("/v1/proofs/{}/proof.obk?wait=60", id(&proved));
+    download(&server, &path, &folder.join("ordinary.obk"));
 }
 
 /// Buys an answer's compressed proof, and compares it with the stored one.

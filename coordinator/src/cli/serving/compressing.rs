@@ -57,7 +57,9 @@ pub fn compress(
     // In the global pool, a client's next token would wait behind a step that takes many seconds. The nice
     // value is per thread.
     let pool = rayon::ThreadPoolBuilder::new()
-        .start_handler(|_| drop(rustix::process::nice(GENTLE_NICE)))
+        .start_handler(|_| {
+            let _ = rustix::process::nice(GENTLE_NICE);
+        })
         .build()
         .map_err(|error| ProveError::Away(error.to_string()))?;
     let (sender, percents) = mpsc::channel();
