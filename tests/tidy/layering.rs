@@ -256,7 +256,7 @@ fn the_proxy_builds_without_a_prover_a_model_or_the_server() {
     own.dedup();
     assert_eq!(
         own.join(" "),
-        "obelysk-files obelysk-net obelysk-protocol obelysk-proxy obelysk-response obelysk-text"
+        "obelysk-files obelysk-gates obelysk-net obelysk-protocol obelysk-proxy obelysk-response obelysk-text"
     );
 }
 

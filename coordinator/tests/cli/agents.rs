@@ -259,8 +259,9 @@ fn released_verifiers_accept_the_answers_that_their_release_gives_too() {
         ask("G", json!({ "tools": tools(9) })),
     ]
     .map(|request| exchange(&server, CHAT, &request));
-    // The second and the last answer have the same masks in both grammars.
-    let codes: [&[&str]; 4] = [&["grammar_1"], &[], &["waived_parameter"], &[]];
+    // The second and the last answer have the same masks in both grammars. The third has none in its
+    // released proof, but its strict tool allows all its tokens.
+    let codes: [&[&str]; 4] = [&["grammar_1"], &[], &[], &[]];
     for (saved, codes) in saved.iter().zip(codes) {
         let proof = released_proof(&server, saved);
         let url = proof["file_url"].as_str().expect("a released proof");

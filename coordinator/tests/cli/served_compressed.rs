@@ -52,6 +52,14 @@ fn cache_keys(home: &TestHome) {
     );
 }
 
+/// Like [`exchange`], with HTTP/1.1, and for a server in this process too.
+fn ask(address: &str, request: &Value) -> Value {
+    let post = ureq::post(format!("http://{address}{CHAT}")).content_type("application/json");
+    let mut reply = post.send(request.to_string()).unwrap();
+    let response: Value = reply.body_mut().read_to_string().unwrap().parse().unwrap();
+    json!({ "request": request, "response": response })
+}
+
 /// Verifies an exchange as a buyer who has only the model's id and key.
 fn buy(address: &str, saved: &Value) -> Result<VerifiedResponse, ResponseError> {
     let list = key_list();
@@ -134,14 +142,6 @@ impl StoredServer {
         }
     }
 
-    fn ask(&self, request: &Value) -> Value {
-        let url = format!("http://{}{CHAT}", self.address);
-        let post = ureq::post(url).content_type("application/json");
-        let mut reply = post.send(request.to_string()).unwrap();
-        let response: Value = reply.body_mut().read_to_string().unwrap().parse().unwrap();
-        json!({ "request": request, "response": response })
-    }
-
     /// Verifies an exchange, and returns how often the server has compressed.
     fn sell(&self, saved: &Value) -> usize {
         let verified = buy(&self.address, saved).unwrap();
@@ -158,14 +158,15 @@ impl StoredServer {
 fn a_compressed_proof_is_made_on_demand_checked_cached_stored_billed_and_erased() {
     let home = grouped_home();
     let server = StoredServer::start(&home);
-    let [first, repeated, chosen] = [plain(), plain(), choices()].map(|it| server.ask(&it));
+    let [first, repeated, chosen] =
+        [plain(), plain(), choices()].map(|it| ask(&server.address, &it));
     assert_eq!(
         [&first, &repeated, &chosen].map(|it| server.sell(it)),
         [1, 1, 2]
     );
 
     // The prover returns a valid proof of another statement, which no client may get.
-    let shorter = server.ask(&with(&plain(), json!({ "max_tokens": 2 })));
+    let shorter = ask(&server.address, &with(&plain(), json!({ "max_tokens": 2 })));
     let url = format!(
         "http://{}/v1/proofs/{}?form=compressed&wait=60",
         server.address,
@@ -207,8 +208,8 @@ fn the_proxy_verifies_a_turn_from_its_compressed_proof_only_with_a_model_key() {
     let line = format!("{without_key} --model-key {}", key_list().model_key());
     let mut command = home.command(&line.split(' ').collect::<Vec<_>>());
     let proxy = Server::spawn(&mut command);
-    let reply = proxy.post(CHAT, &[], &choices());
-    assert_eq!(reply.json()["obelysk"]["verified"], true, "{}", reply.body);
+    let saved = ask(&proxy.address, &choices());
+    assert_eq!(saved["response"]["obelysk"]["verified"], true, "{saved}");
     assert_eq!(server.compressions.load(Ordering::SeqCst), 1);
     server.stop();
 }
