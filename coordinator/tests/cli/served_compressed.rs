@@ -359,14 +359,12 @@ fn assert_sells_stored(home: &TestHome, server: &Server, saved: &Value, name: &s
 
 #[test]
 #[ignore = "long: compresses a proof"]
-fn a_server_that_does_not_prove_gets_a_compressed_proof_from_the_one_that_does() {
+fn a_demand_reaches_the_server_that_proves_and_outlives_it() {
     let Some(site) = Site::new(grouped_home()) else {
         return;
     };
     cache_keys(&site.home);
-    let [_prover, follower] = ["a", "b"].map(|folder| site.serve(folder, "--compress"));
-    let saved = exchange(&follower, CHAT, &choices());
-    assert_sells_stored(&site.home, &follower, &saved, "choices.obk");
+    let [prover, follower] = ["a", "b"].map(|folder| site.serve(folder, "--compress"));
     let sampled = with(&plain(), json!({ "temperature": 0.7, "seed": 1 }));
     let verified = buy(&follower.address, &exchange(&follower, CHAT, &sampled));
     assert!(
@@ -376,7 +374,19 @@ fn a_server_that_does_not_prove_gets_a_compressed_proof_from_the_one_that_does()
             .unwrap()
             .contains("sampled")
     );
-    assert_eq!(compressed_usage(&site.home, "b")[0], 1);
+
+    let saved = exchange(&follower, CHAT, &choices());
+    let path = format!("/v1/proofs/{}?form=compressed", id(&saved));
+    assert_eq!(
+        follower.post(&path, &[], &json!({})).json()["state"],
+        "queued"
+    );
+    drop(prover);
+    // No client demands it again meanwhile.
+    let states = std::iter::repeat_with(|| follower.get(&format!("{path}&wait=60"), &[]).json());
+    let state = states.take(20).find(|it| it["progress"].is_null());
+    assert_eq!(state.unwrap()["state"], "proved");
+    assert_sells_stored(&site.home, &follower, &saved, "choices.obk");
 }
 
 #[test]
