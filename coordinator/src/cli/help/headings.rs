@@ -72,7 +72,10 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
     ),
     (
         &["proxy"],
-        &[("Requests", "default-sampling max-tokens timeout keep-alive")],
+        &[
+            ("Requests", "default-sampling max-tokens timeout keep-alive"),
+            ("Compressed proofs", "compressed model-key"),
+        ],
     ),
     (
         &["score"],
@@ -121,7 +124,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             DEVICE,
             (
                 "Proving",
-                "prove batch-wait nodes max-proof-delay max-proof-bytes",
+                "prove compress batch-wait nodes max-proof-delay max-proof-bytes",
             ),
             CLUSTER,
         ],
