@@ -42,12 +42,13 @@ impl HttpResponse {
     }
 
     /// Returns the HTTP status and the error code that clients match on.
+    #[track_caller]
     pub fn error_code(&self) -> (u16, String) {
         (
             self.status,
             self.json()["error"]["code"]
                 .as_str()
-                .expect("a code")
+                .expect(&self.body)
                 .to_owned(),
         )
     }
