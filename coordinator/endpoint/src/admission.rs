@@ -59,6 +59,39 @@ struct KeyCache {
     request_counts: BTreeMap<String, (Instant, u32)>,
 }
 
+impl KeyCache {
+    /// Counts a request in its key's window, or refuses it.
+    fn count_request(&mut self, key: &KeyEntry) -> Result<(), ApiError> {
+        if key.per_minute == 0 {
+            return Ok(());
+        }
+        let (window_start, count) = self
+            .request_counts
+            .entry(key.id.clone())
+            .or_insert((Instant::now(), 0));
+        if window_start.elapsed() >= Duration::from_secs(60) {
+            *window_start = Instant::now();
+            *count = 0;
+        }
+        if *count >= key.per_minute {
+            let retry_after_s = 60u64
+                .saturating_sub(window_start.elapsed().as_secs())
+                .max(1) as u32;
+            let text = format!(
+                "Rate limit reached: this key allows {} requests a minute.",
+                key.per_minute
+            );
+            return Err(ApiError::too_many_requests(
+                "rate_limit_exceeded",
+                retry_after_s,
+                text,
+            ));
+        }
+        *count += 1;
+        Ok(())
+    }
+}
+
 /// Authenticates requests against the key file, which is reloaded when it changes.
 pub struct Authenticator {
     file: KeyFile,
@@ -149,32 +182,16 @@ impl Authenticator {
                 "Incorrect API key provided: it is unknown here, revoked, or has expired.",
             );
         };
-        if key.per_minute > 0 && rate_limited {
-            let (window_start, count) = cache
-                .request_counts
-                .entry(key.id.clone())
-                .or_insert((Instant::now(), 0));
-            if window_start.elapsed() >= Duration::from_secs(60) {
-                *window_start = Instant::now();
-                *count = 0;
-            }
-            if *count >= key.per_minute {
-                let retry_after_s = 60u64
-                    .saturating_sub(window_start.elapsed().as_secs())
-                    .max(1) as u32;
-                let text = format!(
-                    "Rate limit reached: this key allows {} requests a minute.",
-                    key.per_minute
-                );
-                return Err(ApiError::too_many_requests(
-                    "rate_limit_exceeded",
-                    retry_after_s,
-                    text,
-                ));
-            }
-            *count += 1;
+        if rate_limited {
+            cache.count_request(&key)?;
         }
         Ok(Caller(Some(key)))
+    }
+
+    /// Counts a request against its key's limit, although its method is one that is free.
+    pub(crate) fn count_request(&self, caller: &Caller) -> Result<(), ApiError> {
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        (caller.0.as_ref()).map_or(Ok(()), |key| cache.count_request(key))
     }
 
     /// Returns the quota of a key that has just been authenticated.

@@ -464,7 +464,8 @@ async fn proof_file(
     }
     // No compressed proof is made unasked, so asking for its file is the demand.
     let is_compressed = query.variant() == Variant::Compressed;
-    if is_compressed {
+    if is_compressed && proofs.can_demand(id, Variant::Compressed) {
+        service.authenticator.count_request(&caller)?;
         demand(&service, &caller, id, Variant::Compressed).await?;
     }
     let state = wait_for_proof(&service, &caller, id, &query).await?;

@@ -15,8 +15,8 @@ use obelysk_node::ModelFolder;
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_sdk::{KeyList, ResponseError, ResponseVerifier, VerifiedResponse};
 use serde_json::{Value, json};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
 
 const FOLDER: &str = "served-compressed-1";
 
@@ -110,6 +110,13 @@ struct StoredServer {
 
 impl StoredServer {
     fn start(home: &TestHome) -> Self {
+        Self::with_prover(home, |compressions| Box::new(StoredProver(compressions)))
+    }
+
+    fn with_prover(
+        home: &TestHome,
+        prover: impl FnOnce(Arc<AtomicUsize>) -> Box<dyn Prover>,
+    ) -> Self {
         let folder = ModelFolder::open_any(&home.path("home/models/tiny")).unwrap();
         let files = ModelFiles::of(&folder);
         let model = ServedModel {
@@ -129,7 +136,7 @@ impl StoredServer {
         let mut options = EndpointOptions::default();
         options.key_lists = vec![key_list()];
         let compressions = Arc::<AtomicUsize>::default();
-        let prover = Box::new(StoredProver(compressions.clone()));
+        let prover = prover(compressions.clone());
         let state = home.path("state");
         let start = Endpoint::start_with_options(config, vec![model], options, &state, prover);
         let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -191,6 +198,71 @@ fn a_compressed_proof_is_made_on_demand_checked_cached_stored_billed_and_erased(
     home.run(&["log", "erase", "2", "--state", "state"])
         .expect(0);
     assert_eq!(files(), 1);
+}
+
+/// Makes one proof for each message, which fails, and reports whether it was a compressed one.
+struct SteppedProver(mpsc::Receiver<()>, mpsc::Sender<bool>);
+
+impl SteppedProver {
+    fn step(&self, is_compressed: bool) -> Result<Vec<u8>, ProveError> {
+        let _ = self.1.send(is_compressed);
+        let _ = self.0.recv();
+        Err(ProveError::Failed("no proof".to_owned()))
+    }
+}
+
+impl Prover for SteppedProver {
+    fn prove(&mut self, _: &Model, _: &Batch, _: &dyn Fn(u8)) -> Result<Vec<u8>, ProveError> {
+        self.step(false)
+    }
+
+    fn prove_compressed(
+        &mut self,
+        _: &Model,
+        _: &Batch,
+        _: &dyn Fn(u8),
+    ) -> Result<Vec<u8>, ProveError> {
+        self.step(true)
+    }
+}
+
+#[test]
+fn demands_for_compressed_proofs_are_limited_and_take_turns_with_other_proofs() {
+    let home = grouped_home();
+    let (proceed, permits) = mpsc::channel();
+    let (reports, begun) = mpsc::channel();
+    let server = StoredServer::with_prover(&home, |_| Box::new(SteppedProver(permits, reports)));
+    let status_of = |path: String| {
+        let agent: ureq::Agent = ureq::Agent::config_builder()
+            .http_status_as_error(false)
+            .build()
+            .into();
+        let post = agent.post(format!("http://{}/v1/proofs/{path}", server.address));
+        post.content_type("application/json")
+            .send_empty()
+            .unwrap()
+            .status()
+            .as_u16()
+    };
+    let answers = (0..18).map(|index| {
+        let messages = json!({ "messages": [{ "role": "user", "content": index.to_string() }] });
+        ask(&server.address, &with(&plain(), messages))
+    });
+    let answers: Vec<Value> = answers.collect();
+    let demand = |answer: &Value| status_of(format!("{}?form=compressed", id(answer)));
+    assert_eq!(demand(&answers[0]), 200);
+    assert!(begun.recv().unwrap());
+    assert!(answers[1..16].iter().all(|answer| demand(answer) == 200));
+    assert_eq!(demand(&answers[16]), 429);
+    // A client waits for this ordinary proof, which is behind 15 compressed ones.
+    assert_eq!(status_of(format!("{}?wait=1", id(&answers[17]))), 200);
+    let next = || {
+        proceed.send(()).unwrap();
+        begun.recv().unwrap()
+    };
+    assert_eq!([next(), next()], [true, false]);
+    drop(proceed);
+    server.stop();
 }
 
 #[test]

@@ -281,7 +281,10 @@ fn servers_share_keys_quotas_demands_and_stored_responses_and_refuse_without_the
     });
 
     let address = site.bucket.take().unwrap().address();
-    let refusal = b.post(COMPLETIONS, &[&bearer], &plain);
+    // The bucket's connections close a moment after it is dropped.
+    let refusal = wait_until("the bucket is gone", || {
+        Some(b.post(COMPLETIONS, &[&bearer], &plain)).filter(|reply| reply.status != 200)
+    });
     assert_eq!(refusal.error_code(), (503, "log_unavailable".to_owned()));
     wait_for_status([&a, &b], "/health", &[], 503);
     let folder = site.home.path("buckets");

@@ -22,6 +22,11 @@ use std::sync::Arc;
 /// The reason why a model without a key list has no compressed proofs.
 pub(super) const CANNOT_COMPRESS: &str = "this server makes no compressed proofs of this model, which its operator can change with --compress";
 
+/// The most compressed proofs for which one API key may wait. Each takes minutes, and the answers cost next to nothing.
+const MAX_COMPRESSIONS_PER_KEY: usize = 16;
+/// The most that are made at once. Even with a cluster, planning each takes gigabytes of this server's memory.
+const MAX_COMPRESSIONS_AT_ONCE: usize = 2;
+
 /// A compressed proof that a client has demanded and received, for billing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -63,6 +68,13 @@ fn obstacle(answer: &QueuedAnswer, list: &KeyList) -> Option<String> {
 }
 
 impl Inner {
+    /// Whether a prover may begin another compressed proof.
+    pub(super) fn can_compress(&self) -> bool {
+        let proving = self.proving.keys();
+        let compressing = proving.filter(|(_, variant)| *variant == Variant::Compressed);
+        compressing.count() < MAX_COMPRESSIONS_AT_ONCE
+    }
+
     /// Queues an answer's compressed proof. A refusal is not stored, because it costs nothing to repeat.
     pub(super) fn enqueue_compressed(&mut self, mut answer: QueuedAnswer) {
         let refusal = match self.key_lists.get(&answer.model) {
@@ -131,6 +143,15 @@ impl Proofs {
         let inner = self.inner();
         let record = inner.records.get(&id);
         record.is_some_and(|record| inner.key_lists.contains_key(&record.model))
+    }
+
+    /// Whether an API key may demand another compressed proof. Records count, because another server may have the queue.
+    pub(crate) fn has_room_to_compress(&self, key: &str) -> bool {
+        let inner = self.inner();
+        let ids = inner.by_key.get(key).into_iter().flatten();
+        let states = ids.filter_map(|id| Some(inner.records.get(id)?.state(Variant::Compressed)));
+        let pending = states.filter(|state| matches!(state, State::Queued | State::Proving));
+        pending.count() < MAX_COMPRESSIONS_PER_KEY
     }
 
     /// Adds to the state of an answer's compressed proof that this server understood the query. One that it

@@ -167,7 +167,10 @@ pub fn work(
         } else {
             proofs.prove(model, prover, &mut batch)
         };
-        let is_proved = outcome.is_ok() && !batch.answers().any(|answer| answer.is_unchecked);
+        // The rate of proving is measured for ordinary proofs, whose shapes say what they cost.
+        let is_proved = outcome.is_ok()
+            && batch.variant != Variant::Compressed
+            && !batch.answers().any(|answer| answer.is_unchecked);
         let attempt = batch.attempt;
         proofs.inner().is_prover_away = matches!(outcome, Err(ProveError::Away(_)));
         if let Err(error) = outcome {
@@ -208,14 +211,18 @@ impl Inner {
             .iter()
             .filter_map(|(&(_, variant), progress)| Some((variant, progress.statement_hash?)))
             .collect();
-        let is_duplicate = |answer: &mut QueuedAnswer| {
-            answer
-                .cache_key()
-                .is_some_and(|key| in_flight.contains(&key))
+        let can_compress = self.can_compress();
+        let must_wait = |answer: &mut QueuedAnswer| {
+            let is_duplicate = (answer.cache_key()).is_some_and(|key| in_flight.contains(&key));
+            is_duplicate || (answer.variant == Variant::Compressed && !can_compress)
         };
-        let duplicates: Vec<QueuedAnswer> = self.waiting.extract_if(.., is_duplicate).collect();
+        let held: Vec<QueuedAnswer> = self.waiting.extract_if(.., must_wait).collect();
         let batch = batch::take_batch(&mut self.waiting, batching);
-        self.waiting.splice(..0, duplicates);
+        self.waiting.splice(..0, held);
+        // After each compressed proof, all other answers that wait come first. The sort is stable.
+        if matches!(&batch, Ok(batch) if batch.variant == Variant::Compressed) {
+            (self.waiting).sort_by_key(|answer| answer.variant == Variant::Compressed);
+        }
         batch
     }
 
@@ -355,7 +362,10 @@ impl Proofs {
     /// Queues a batch again after a failure, or gives up.
     pub(super) fn retry(&self, batch: Batch, error: ProveError) {
         // The failure may be transient. Start the backoff before the answers are queued again.
-        self.start_backoff();
+        // One of compressing, such as a cluster's quota, says nothing about other proofs.
+        if batch.variant != Variant::Compressed || matches!(error, ProveError::Away(_)) {
+            self.start_backoff();
+        }
         let reason = match error {
             // A conversation needs more memory than its turns do, and a scoring pass. So a cluster
             // that never takes it may still prove them.

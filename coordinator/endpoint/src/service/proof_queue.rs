@@ -78,6 +78,11 @@ impl Service {
         }
         self.model(&format!("{MODEL_ID_PREFIX}{model_id}"), caller)?;
         self.check_proof_queue(1)?;
+        if wanted == Variant::Compressed && !self.recorder.proofs.has_room_to_compress(caller.id())
+        {
+            let text = "this key already waits for the most compressed proofs that it may: retry when one is done";
+            return Err(ApiError::too_many_requests("proof_queue_full", 30, text));
+        }
         self.queue_from_log(vec![id], wanted).await?;
         // Other demands may have filled the queue in the meantime.
         if self.recorder.proofs.can_demand(id, wanted) {

@@ -6,8 +6,6 @@
 
 mod key_list;
 mod limits;
-#[cfg(test)]
-mod padded_tests;
 mod statement;
 #[cfg(test)]
 mod tests;

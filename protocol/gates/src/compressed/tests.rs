@@ -1,6 +1,8 @@
 //! Checks stored compressed proofs and wraps, and their forgeries. `coordinator/tests/cli/compressing.rs`
 //! makes them again.
 
+mod padded;
+
 use super::*;
 use crate::trace::record_wrap;
 use crate::{Recording, Tape};
@@ -11,7 +13,7 @@ use obelysk_test_support::{SplitMix64, quick_or_long};
 use std::collections::BTreeSet;
 
 #[expect(clippy::disallowed_methods, reason = "only the tests read files")]
-pub(super) fn golden(path: &str) -> Vec<u8> {
+fn golden(path: &str) -> Vec<u8> {
     std::fs::read(format!("../../tests/golden/{path}")).unwrap()
 }
 
@@ -299,7 +301,7 @@ fn a_wrap_is_valid_only_for_its_statement_and_key() {
 }
 
 /// Returns a digest of the gates, their wiring and their constants.
-pub(super) fn fingerprint(recording: &Recording) -> String {
+fn fingerprint(recording: &Recording) -> String {
     let mut state = blake2s_simd::State::new();
     for block in recording.shape().blocks() {
         for column in recording.fixed_columns(&block) {

@@ -126,7 +126,8 @@ impl Collector<'_> {
 fn list_of(model_key: VerificationKey, bytes: &[u8]) -> Result<KeyList, ResponseError> {
     let list = KeyList::read(bytes).ok();
     list.filter(|list| list.model_key() == model_key).ok_or_else(|| {
-        ResponseError::Unavailable(format!(
+        // Trying again would only have another proof made and billed.
+        ResponseError::Unusable(format!(
             "{KEY_LIST_FILE} is not the key list that your model key names, or needs a newer verifier"
         ))
     })

@@ -114,6 +114,10 @@ impl Default for ResponseOptions {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[must_use]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a released variant cannot be boxed"
+)]
 pub enum Progress {
     /// There is no verdict yet: add these files to the evidence, and call again.
     Downloads(Vec<Download>),

@@ -154,7 +154,7 @@ fn a_list_of_the_servers_own_is_not_used() {
         deal.proof[PROOF_ROOT..][..32]
     );
     let error = deal.verify().unwrap_err();
-    assert!(matches!(&error, ResponseError::Unavailable(it) if it.contains("your model key")));
+    assert!(matches!(&error, ResponseError::Unusable(it) if it.contains("your model key")));
 }
 
 #[test]

@@ -1,11 +1,8 @@
 //! Checks key lists and the stored compressed proof of a padded answer, and pins the gates of their derivation.
 
-use super::tests::{fingerprint, golden};
 use super::*;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::padded::Class;
-use obelysk_protocol::verifier::Registration;
-use obelysk_test_support::SplitMix64;
 
 fn model() -> Registered {
     Registered::read(&golden("c9cbc35e/home/models/grouped/registered.obr")).unwrap()
