@@ -50,6 +50,7 @@ impl Statement {
     ///
     /// # Soundness
     /// The caller must have compared the statement's model id with its own.
+    #[doc(hidden)]
     pub fn trusted_key(
         &self,
         key: Option<VerificationKey>,

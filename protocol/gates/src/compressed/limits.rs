@@ -105,6 +105,7 @@ impl Statement {
     ///
     /// # Errors
     /// As [`Self::blank`].
+    #[doc(hidden)]
     pub fn of_class(model: &Registered, class: Class, mode: u8) -> Result<Self, GateError> {
         if !model.descriptor.generates() {
             return Err(refusal(
@@ -118,6 +119,7 @@ impl Statement {
     ///
     /// # Errors
     /// [`GateError::Circuit`] if this release does not have the derivation, or a padded statement is invalid.
+    #[doc(hidden)]
     pub fn original_input(&self, model: &Registered) -> Result<PublicInput, GateError> {
         check_not_withdrawn(self.derivation, WITHDRAWN_DERIVATIONS)?;
         let input = self.header.input();
@@ -142,6 +144,7 @@ impl Statement {
     ///
     /// # Errors
     /// As [`Self::original_input`] and [`Self::blank`].
+    #[doc(hidden)]
     pub fn check(&self, model: &Registered) -> Result<(), GateError> {
         Self::blank(model, &self.original_input(model)?, self.header.mode).map(drop)
     }

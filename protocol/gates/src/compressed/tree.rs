@@ -118,6 +118,7 @@ impl<'a> Tree<'a> {
     ///
     /// # Errors
     /// As [`Self::of_lengths`].
+    #[doc(hidden)]
     pub fn with_leaves(
         model: &'a Registration<'a>,
         input: &PublicInput,
@@ -158,6 +159,7 @@ impl<'a> Tree<'a> {
     ///
     /// # Errors
     /// As [`Statement::blank`].
+    #[doc(hidden)]
     pub fn name_of(
         model: &'a Registration<'a>,
         input: &PublicInput,
@@ -168,6 +170,7 @@ impl<'a> Tree<'a> {
 
     /// Returns words that identify this tree's keys.
     #[must_use]
+    #[doc(hidden)]
     pub fn name(&self) -> Vec<u32> {
         let mut words = Statement::of(&self.verifier.blank_header()).claim_prefix();
         // The lengths of a class's blank statement give only its checked rows.

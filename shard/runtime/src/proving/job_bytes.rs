@@ -261,6 +261,7 @@ impl JobSpec {
     /// # Errors
     /// [`Error::NotCompressible`] unless this is one greedy and exact answer, with at most choices, of a model whose
     /// proofs can be compressed.
+    #[doc(hidden)]
     pub fn padded(&self, model: &Registered) -> Result<Self, Error> {
         let padded = Padded::new(&model.descriptor, &self.input());
         let input = padded

@@ -119,6 +119,7 @@ impl PendingJob {
     }
 
     /// Makes this the job of the [padded statement](JobSpec::padded).
+    #[doc(hidden)]
     pub fn padded(self, model: &ModelFolder) -> Result<Self, Error> {
         let spec = self.spec.padded(&model.registered)?;
         admit_registered(&model.registered, &spec)?;
