@@ -22,8 +22,8 @@ FILES: Final = ("registered.obr", "manifest.json", "fidelity.json", "sentence.js
 MAX_ADDED_PARAMETERS: Final = 500_000_000
 # Ends the name of a preset's conversion to fine attention, which has an id but no files of its own.
 FINE_SUFFIX: Final = "-fine"
-# These presets generate no answers, so they have no key list.
-ENCODERS: Final = ("minilm",)
+# Only the answers of int16 decoders are padded, so an encoder and an int8 decoder have no key list.
+WITHOUT_LIST: Final = ("minilm", "pocket")
 
 
 @dataclass(frozen=True)
@@ -133,7 +133,7 @@ def reproduce_list(program: str, home: Path, shipped: Shipped, entry: Entry) -> 
 
     A line of `key_lists.txt` has a model's id, its model key, and its list's file in hexadecimal.
     """
-    if not shipped.derives_lists or entry.release != RELEASES[-1] or entry.preset in ENCODERS:
+    if not shipped.derives_lists or entry.release != RELEASES[-1] or entry.preset in WITHOUT_LIST:
         return True
     file = home / "list.obl"
     key = run(program, home, ["key", "--model", entry.preset, "--derive", "--out", str(file)], group="chain")["key"]

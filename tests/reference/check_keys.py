@@ -20,7 +20,9 @@ from verifier.compressed.verify import WrapFiles, verify_compressed
 from verifier.compressed.wrap import WRAP_ROOT, check_wrap
 from verifier.gates.verify import check_gate_proof
 from verifier.inputs.reader import Reader
+from verifier.inputs.registration import read_registration
 from verifier.outcomes import Rejected
+from verifier.padded.key_list import read_key_list
 from verifier.primitives.blake2s import BLAKE2S
 from verifier.primitives.field import P
 from verifier.primitives.integers import u32
@@ -142,6 +144,21 @@ def tree_checks(programs: Programs) -> Iterator[Check]:
     programs.run(programs.obelysk, "prove", "--home", "home", "--model", decoder, *request.split(), "--out", "sampled.obk")
     steps = programs.export("sampled", "tree", decoder / "registered.obr", "sampled.obk")
     yield Check("the steps of a sampled answer's key", partial(verify, read_case("sampled", MODELS["grouped"]), steps=steps))
+    yield padded_check(programs)
+
+
+def padded_check(programs: Programs) -> Check:
+    decoder, folder = GOLDEN / MODELS["grouped"], GOLDEN / "reference-4"
+    request = ["--ids", "3,1,4,1,5,9", "--max-tokens", "3", "--padded", "--choices-file", str(folder / "choices.jsonl")]
+    programs.run(programs.obelysk, "prove", "--home", "home", "--model", decoder, *request, "--out", "padded.obk")
+    steps = programs.export("padded", "tree", decoder / "registered.obr", "padded.obk")
+    registration, proof, listed = (
+        file.read_bytes() for file in (decoder / "registered.obr", folder / "compressed.obk", folder / "list.obl")
+    )
+    key_list = read_key_list(Reader(listed, Rejected), read_registration(Reader(registration, Rejected)))
+    return Check(
+        "the steps of a class in a key list", partial(verify_compressed, registration, proof, key_list, None, read_steps(steps))
+    )
 
 
 def all_checks(programs: Programs, seed: int, *, long: bool) -> Iterator[Check]:
@@ -154,7 +171,7 @@ def all_checks(programs: Programs, seed: int, *, long: bool) -> Iterator[Check]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("obelysk", type=Path, help="the path of the binary, with examples/export_wiring beside it")
-    parser.add_argument("--long", action="store_true", help="also check every step of two keys, and do every damage to a wrap")
+    parser.add_argument("--long", action="store_true", help="also check every step of three keys, and do every damage to a wrap")
     parser.add_argument("--seed", type=int, default=0, help="chooses the damage")
     arguments = parser.parse_args()
 

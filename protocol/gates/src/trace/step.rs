@@ -84,6 +84,10 @@ impl<'a> RecordedVerifier<'a> {
             Some("the result would have about 101 bits, fewer than this model is registered for")
         } else if descriptor.vocab() < 2 {
             Some("the model has only one token")
+        } else if class.is_some() && descriptor.logit_fraction().is_none() {
+            Some(
+                "only the answers of an int16 decoder that can sample are padded, and this model has a key for each length",
+            )
         } else if class.is_some() {
             (mode != DEFAULT_MODE).then_some("a padded proof needs the default mode")
         } else if descriptor.generates() && !input.output.is_empty() {
