@@ -129,6 +129,17 @@ fn each_shipped_list_has_its_model_and_its_model_key() {
 }
 
 #[test]
+fn a_known_models_proof_needs_no_key_and_takes_its_model_key() {
+    let proof = CompressedProof::read(&golden("reference-4/smollm2.obk")).unwrap();
+    proof.check().unwrap();
+    let model_key = "0x111364f74082ccdfb47f7e0f28c9f0ea78d77a4f30f63622b9b3fa38d5ad987";
+    for key in [None, model_key.parse().ok()] {
+        let trusted = proof.statement.trusted_key(key, None);
+        assert_eq!(trusted, Ok(Some(proof.named_key())));
+    }
+}
+
+#[test]
 fn a_withdrawn_derivation_is_named() {
     check_not_withdrawn(PADDED_DERIVATION, &[DERIVATION]).unwrap();
     let error = check_not_withdrawn(DERIVATION, &[DERIVATION]).unwrap_err();
