@@ -82,7 +82,7 @@ test("a compressed proof passes only under the caller's list or model key", asyn
   assert.equal((await whole({ key, proofs: [ordinary] })).notCompressed, "the proof is an ordinary one");
   await assert.rejects(whole({}), { name: "Error", message: /model key/ });
   await assert.rejects(whole({ key: undefined }), { name: "Error" });
-  await assert.rejects(whole({ keyList: ownList, key }), { name: "RequestFailed" });
+  await assert.rejects(whole({ keyList: ownList, key }), { name: "Error", message: /model key/ });
   await assert.rejects(whole({ keyList: ownList }), { name: "Rejected" });
   assert.throws(() => verifier.verify(proof), { name: "Error", message: /needs its key/ });
   assert.throws(() => verifier.verify(proof, { keyList: ownList, key }), { name: "Rejected" });

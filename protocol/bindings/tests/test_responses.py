@@ -131,7 +131,7 @@ class Responses(unittest.TestCase):
             self.assertEqual(obelysk.verify(proof, registration, files=model, **options).derivation, 2)
         self.assertEqual(whole(ordinary, key=key).not_compressed, "the proof is an ordinary one")
         self.assertRaisesRegex(ValueError, "model key", whole)
-        self.assertRaisesRegex(obelysk.RequestFailed, "model key", whole, key_list=own_list, key=key)
+        self.assertRaisesRegex(ValueError, "model key", whole, key_list=own_list, key=key)
         self.assertRaises(obelysk.Rejected, whole, key_list=own_list)
         self.assertRaisesRegex(ValueError, "needs its key", obelysk.verify, proof, registration)
         self.assertRaises(obelysk.Rejected, obelysk.verify, proof, registration, key_list=own_list, key=key)

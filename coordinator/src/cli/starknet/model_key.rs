@@ -10,6 +10,7 @@ use obelysk_gates::compressed::{DEFAULT_LIST_TOKENS, PADDED_DERIVATION};
 use obelysk_node::ModelFolder;
 use obelysk_runtime::compression;
 use obelysk_starknet::command::Report;
+use obelysk_starknet::submit::compressed::is_compressible;
 
 /// Derives a model's key list unless it is known, and reports its model key.
 pub fn report(
@@ -19,6 +20,11 @@ pub fn report(
     args: &ListArgs,
     policy: &PolicyArgs,
 ) -> Result<Report, Failure> {
+    if !is_compressible(&model.registered) {
+        return Err(Failure::input(
+            "only a default registration has a model key: give a PROOF or --prompt-tokens for this model's key",
+        ));
+    }
     // Deriving takes minutes, so all that can be checked without it comes first.
     let terms = policy.admit_model(out, home, model)?;
     args.out.as_deref().map_or(Ok(()), check_writable)?;
