@@ -3,7 +3,7 @@
 use super::continuing::is_same_file;
 use super::proof_report::print_job_commands;
 use super::verify::MAX_PROOF_BYTES;
-use crate::cli::args::ProveArgs;
+use crate::cli::args::{DeviceArgs, ProveArgs};
 use crate::cli::common::device;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, read_bounded};
@@ -70,6 +70,22 @@ pub fn check_writable(path: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Returns the options that compress a proof on the device or the cluster that has made it.
+pub fn where_proved(
+    device: &DeviceArgs,
+    coordinator: Option<&str>,
+    client: Option<&Path>,
+) -> Result<CompressOptions, Failure> {
+    let gpu = match device::parse_choice(device)? {
+        DeviceChoice::Cuda(indices) => indices.first().copied(),
+        _ => None,
+    };
+    Ok(CompressOptions::default()
+        .gpu(gpu)
+        .coordinator(coordinator.map(str::to_owned))
+        .client(client.map(Path::to_owned)))
+}
+
 /// Compresses the proof that `prove` has saved at `path`, where it was proved, and replaces the file.
 pub fn replace(
     out: &Out,
@@ -78,14 +94,11 @@ pub fn replace(
     proof: &Proof,
     path: &Path,
 ) -> Result<CompressedProof, Failure> {
-    let gpu = match device::parse_choice(&args.device)? {
-        DeviceChoice::Cuda(indices) => indices.first().copied(),
-        _ => None,
-    };
-    let options = CompressOptions::default()
-        .gpu(gpu)
-        .coordinator(args.coordinator.clone())
-        .client(args.client.clone());
+    let options = where_proved(
+        &args.device,
+        args.coordinator.as_deref(),
+        args.client.as_deref(),
+    )?;
     let compressed = model.compress(proof, &options).map_err(|error| {
         out.note(&format!(
             "{} has the proof as it was before compressing; try again with `obelysk compress`",

@@ -166,7 +166,7 @@ fn parse_ids(text: &str) -> Result<Vec<u32>, Failure> {
     words.filter(|word| !word.is_empty()).map(parse).collect()
 }
 
-/// Another split of the same text can change a model's answer, so whoever chose it had a further attempt.
+/// Another split of the same text can change a model's answer, so the party that chose it had a further attempt.
 fn print_decoded(out: &Out, tokenizer: &TextTokenizer, ids: &[u32]) -> Result<(), Failure> {
     let text = tokenizer.decode(ids, true)?;
     let usual_ids = tokenizer.encode_plain(&text)?;

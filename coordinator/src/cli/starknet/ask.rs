@@ -9,16 +9,13 @@ use crate::cli::common::device;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{Home, write_atomic};
 use crate::cli::common::output::Out;
-use crate::cli::proving::compress::report_rejection;
+use crate::cli::proving::compress::{report_rejection, where_proved};
 use crate::cli::proving::prove::DEVICE_ON_CLUSTER;
 use crate::cli::proving::verify;
 use clap::Args;
 use obelysk_gates::compressed::{KeyList, Statement, WrappedProof};
 use obelysk_runtime::compression;
-use obelysk_sdk::{
-    CompressOptions, Constraint, DeviceChoice, Error, Job, Model, Prompt, ProveOptions, Prover,
-    Request,
-};
+use obelysk_sdk::{Constraint, Error, Job, Model, Prompt, ProveOptions, Prover, Request};
 use obelysk_starknet::command::answers::{self, Question};
 use obelysk_starknet::command::{self, FeeArgs, KeyArgs, PayArgs, Report, SubmitArgs, felt};
 use obelysk_starknet::fee::{parse_strk, strk, strk_rounded_up};
@@ -191,7 +188,7 @@ impl Asking<'_> {
         Ok(device::open_prover(self.out, &sdk, &args.device)?.cluster(cluster.transpose()?))
     }
 
-    /// Returns the list of the question's model key, and whether it is registered. Only whoever asks first needs to
+    /// Returns the list of the question's model key, and whether it is registered. Only the first caller needs to
     /// derive it.
     fn key_list(&self, question: &Question, model: &Model) -> Result<(KeyList, bool), Failure> {
         let key = question.model_key;
@@ -283,14 +280,11 @@ impl Asking<'_> {
         names: &ChainModel,
     ) -> Result<WrappedProof, Failure> {
         let (out, home, args) = (self.out, self.home, self.args);
-        let gpu = match device::parse_choice(&args.device)? {
-            DeviceChoice::Cuda(indices) => indices.first().copied(),
-            _ => None,
-        };
-        let options = CompressOptions::default()
-            .gpu(gpu)
-            .coordinator(args.coordinator.clone())
-            .client(args.client.clone());
+        let options = where_proved(
+            &args.device,
+            args.coordinator.as_deref(),
+            args.client.as_deref(),
+        )?;
         let path = self.proof_path(names);
         let proof = match std::fs::read(&path) {
             Ok(kept) if compression::is_wrapped(home, &kept) => kept,

@@ -25,7 +25,7 @@ pub struct KeyListArgs {
     /// which takes minutes, unless it is cached or the model is known.
     #[arg(long, value_name = "N", default_value_t = DEFAULT_LIST_TOKENS, value_parser = value_parser!(u32).range(1..=4096))]
     max_tokens: u32,
-    /// Use this file from `chain key --out` instead. Whoever made it could forge answers.
+    /// Use this file from `chain key --out` instead. Its author could forge answers.
     #[arg(long, value_name = "FILE", conflicts_with = "max_tokens")]
     key_list: Option<PathBuf>,
 }

@@ -20,7 +20,7 @@ const DELIVERY_GAS: u64 = 3_800_000;
 /// The L2 gas of `has_answer` for each token.
 const TOKEN_GAS: u64 = 17_000;
 
-/// What a contract wants to know from a model. Mirrors `protocol/cairo/answers/src/question.cairo`.
+/// A contract's question to a model. Mirrors `protocol/cairo/answers/src/question.cairo`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Question {
