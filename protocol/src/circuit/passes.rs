@@ -217,13 +217,13 @@ pub struct VisibleKeys {
 
 impl Descriptor {
     /// Returns the maximum number of tokens in one proof, if layers may take several passes. Only
-    /// int16 decoders with public weights exceed [`Self::max_tokens`].
+    /// int16 decoders with public weights exceed [`Self::max_tokens`]. A recurrent state runs from the
+    /// first block to the last, so a hybrid has no passes.
     #[must_use]
     pub fn max_long_tokens(&self) -> usize {
-        if self
-            .int16()
-            .is_none_or(|model| model.hidden_weights || model.head_dim > MAX_HEAD_DIM)
-        {
+        if self.int16().is_none_or(|model| {
+            model.hidden_weights || model.head_dim > MAX_HEAD_DIM || model.is_hybrid()
+        }) {
             return self.max_tokens();
         }
         (MAX_TOKENS..=MAX_LONG_TOKENS)

@@ -14,7 +14,7 @@ use super::registration::Registration;
 use super::{earlier_formats, hiding, stretching};
 use crate::circuit::attention::ExpTables;
 use crate::circuit::continued::Text;
-use crate::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
+use crate::circuit::descriptor::{DeltaRule, Descriptor, MAX_SEQUENCES};
 use crate::circuit::functions::{FunctionLayout, for_opening};
 use crate::circuit::input::HIDDEN_ID;
 use crate::circuit::lists::MaskStorage;
@@ -365,6 +365,15 @@ pub fn check_text(decoder: &Descriptor, text: Text<'_>) -> Result<(), VerifyErro
         Descriptor::Encoder(_) => input.ids.len(),
         Descriptor::Decoder(_) | Descriptor::Language(_) => check_sequences(input)?,
     };
+    if input.sequences.len() > DeltaRule::MAX_SEQUENCES
+        && decoder.int16().is_some_and(|model| model.is_hybrid())
+    {
+        return reject(format!(
+            "{} sequences in one proof; a model with a recurrent state takes up to {}",
+            input.sequences.len(),
+            DeltaRule::MAX_SEQUENCES
+        ));
+    }
     check_prefix(decoder, text)?;
     check_sampling(decoder, input)?;
     check_hidden_parts(input)?;

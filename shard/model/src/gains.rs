@@ -16,7 +16,9 @@ pub const POST: [FeatureMatrix; 2] = [FeatureMatrix::OGain, FeatureMatrix::DownG
 
 /// Returns whether a matrix of this name holds gains.
 pub(crate) fn is_gain_matrix(name: &str) -> bool {
-    QK.iter().chain(&POST).any(|kind| kind.name() == name)
+    // The taps of a convolution are laid out like gains with only a low limb.
+    let mut kinds = QK.iter().chain(&POST).chain(&[FeatureMatrix::DeltaTaps]);
+    kinds.any(|kind| kind.name() == name)
 }
 
 /// Returns the values that a gain of this matrix can have.

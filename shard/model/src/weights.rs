@@ -6,8 +6,10 @@
 //!
 //! A matrix has K inputs and N outputs. Its slot is its index within its segment.
 
+mod delta;
 mod features;
 
+pub(crate) use delta::{delta_gates_matrix, delta_taps_matrix};
 pub(crate) use features::{LayerMatrices, expert_bias_matrix, router_matrix, stacked_matrix};
 
 use obelysk_protocol::circuit::descriptor::{Decoder, Descriptor, Encoder, Int16Model};

@@ -48,6 +48,11 @@ impl FeatureLayer {
 
     /// Returns the first pass of the first of these layers.
     pub fn of_layers(toy: &Int16Toy, features: &[LayerFeatures], tokens: u32) -> Self {
+        Self::of_sequences(toy, features, &[tokens])
+    }
+
+    /// Like [`Self::of_layers`], for sequences with these numbers of rows.
+    pub fn of_sequences(toy: &Int16Toy, features: &[LayerFeatures], rows: &[u32]) -> Self {
         let model = int16_with_features(
             &Int16Toy {
                 layers: features.len(),
@@ -57,8 +62,10 @@ impl FeatureLayer {
         );
         check(&model.descriptor, &model.weights).unwrap();
         let input = PublicInput {
-            ids: (0..=tokens).map(|t| (5 * t + 3) % toy.vocab).collect(),
-            sequences: vec![Sequence::greedy(tokens, 1)],
+            ids: (0..rows.iter().map(|rows| rows + 1).sum())
+                .map(|t: u32| (5 * t + 3) % toy.vocab)
+                .collect(),
+            sequences: rows.iter().map(|&rows| Sequence::greedy(rows, 1)).collect(),
             output: Vec::new(),
         };
         Self {
@@ -96,6 +103,22 @@ impl FeatureLayer {
             trace,
             features,
         }
+    }
+
+    /// Runs the same rows as sequences of other lengths.
+    pub fn run_as(&self, rows: &[u32]) -> LayerRun {
+        let sequences: Vec<_> = rows.iter().map(|&rows| Sequence::greedy(rows, 1)).collect();
+        let other = Self {
+            model: self.model.clone(),
+            circuit: Circuit::default(),
+            input: PublicInput {
+                ids: vec![0; self.input.tokens() + sequences.len()],
+                sequences,
+                output: Vec::new(),
+            },
+            x: self.x.clone(),
+        };
+        other.run(|_| ())
     }
 
     pub fn columns(&self, run: &LayerRun) -> Columns {

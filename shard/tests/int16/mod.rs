@@ -2,9 +2,11 @@
 //! separately, complete proofs, and false completions.
 
 mod biases;
+mod delta;
 mod end_to_end;
 mod feature_layer;
 mod features;
+mod forged_delta;
 mod forged_features;
 mod forged_fine;
 mod forged_lean;

@@ -2,7 +2,7 @@
 //! families add to a Llama layer. `docs/specification/layer-features.md` defines their integer
 //! semantics.
 
-use super::{Bias, Int16Layer, Int16Model, Latents, SigmoidRouting, Slice};
+use super::{Bias, DeltaRule, Int16Layer, Int16Model, Latents, SigmoidRouting, Slice};
 
 /// The optional steps of a layer. The default has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,6 +45,11 @@ pub struct LayerFeatures {
     /// Whether attention's weights sum to 2^20 in place of 2^15. A long text has many keys whose
     /// weights would otherwise round to zero.
     pub fine_attention: bool,
+    /// The gated delta rule. A layer has it exactly if it is a [`Slice::Delta`].
+    #[doc(hidden)]
+    pub delta_rule: Option<DeltaRule>,
+    /// Whether an attention slice multiplies its mix by the activation of a further projection.
+    pub output_gate: bool,
 }
 
 /// RMSNorms of the queries and keys. Their gains are weights.
@@ -211,6 +216,16 @@ pub enum FeatureMatrix {
     UpBias,
     /// The projection to the [`Latents`].
     Latent,
+    /// A delta slice's projection to its queries, keys and values.
+    DeltaQkv,
+    /// Its projection to each head's decay and strength.
+    DeltaGates,
+    /// The taps of its convolution, laid out like gains.
+    DeltaTaps,
+    /// Its projection into the residual stream.
+    DeltaOutput,
+    /// The projection that gates the output of attention or of the delta rule.
+    OutputGate,
 }
 
 impl FeatureMatrix {
@@ -226,6 +241,11 @@ impl FeatureMatrix {
             "gate.offset",
             "up.offset",
             "latent",
+            "delta.qkv",
+            "delta.gates",
+            "delta.taps",
+            "delta.o",
+            "output.gate",
         ][self as usize]
     }
 
@@ -238,7 +258,7 @@ impl FeatureMatrix {
             Self::KGain => Some(Bias::K),
             Self::OGain => Some(Bias::O),
             Self::DownGain => Some(Bias::Down),
-            Self::Router | Self::GateBias | Self::UpBias | Self::Latent => None,
+            _ => None,
         }
     }
 }
@@ -272,6 +292,7 @@ impl Int16Model {
         let features: Vec<_> = self.layers.iter().map(Int16Layer::features).collect();
         let any = |has: fn(&LayerFeatures) -> bool| features.iter().any(has);
         [
+            (any(|f| f.delta_rule.is_some()), "the gated delta rule"),
             (any(|f| f.experts.is_some()), "a mixture of experts"),
             (any(|f| f.slice.is_some()), "sliced layers"),
             (any(|f| f.latents.is_some()), "latent attention"),

@@ -9,6 +9,7 @@
 mod adapters;
 mod bias;
 mod decoder;
+mod delta;
 mod encoder;
 mod features;
 mod heads;
@@ -25,6 +26,8 @@ pub use decoder::{
     Accumulated, Branch, BranchNorm, Decoder, DecoderLayer, Head, HeadNorm, Rotary, Rotated,
     ScoreCap, TokenEmbed,
 };
+#[doc(hidden)]
+pub use delta::{DeltaHead, DeltaRule, WrappedScale};
 pub use encoder::{
     EmbedSpec, Encoder, LayerSpec, OutputSpec, Residual, SECOND_TYPE_OFFSET, TypedToken,
 };

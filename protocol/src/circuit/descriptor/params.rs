@@ -2,9 +2,11 @@
 //! with its features, and the decoder's flags. `adapters.rs` converts the released types to them.
 
 use super::{
-    Bias, Experts, FeatureMatrix, Int16Model, LayerFeatures, NormSpec, ResidualProjection, Slice,
+    Bias, DeltaRule, Experts, FeatureMatrix, Int16Model, LayerFeatures, NormSpec,
+    ResidualProjection, Slice,
 };
 use crate::circuit::segment::MatrixShape;
+use crate::circuit::shape::Blocks;
 
 /// The parameters of one layer, as [`Int16Layer::unpack`](super::Int16Layer::unpack) returns them.
 /// That type defines the integer semantics of the fields of the same name.
@@ -44,13 +46,13 @@ impl LayerParams<'_> {
     /// Returns whether the layer has the matrices q, k, v and o.
     #[must_use]
     pub const fn has_attention(&self) -> bool {
-        !matches!(self.features.slice, Some(Slice::FeedForward { .. }))
+        matches!(self.features.slice, None | Some(Slice::Attention))
     }
 
     /// Returns whether the layer has a feed-forward block, or a slice of one.
     #[must_use]
     pub const fn has_feed_forward(&self) -> bool {
-        !matches!(self.features.slice, Some(Slice::Attention))
+        matches!(self.features.slice, None | Some(Slice::FeedForward { .. }))
     }
 
     /// Returns whether the layer reads the same normalised stream as the layer before it.
@@ -78,7 +80,7 @@ impl LayerParams<'_> {
     pub const fn inner_width(&self, model: &Int16Model) -> u32 {
         match self.features.slice {
             Some(Slice::FeedForward { inner, .. }) => inner,
-            Some(Slice::Attention) | None => model.ffn,
+            Some(Slice::Attention | Slice::Delta) | None => model.ffn,
         }
     }
 
@@ -122,7 +124,72 @@ impl LayerParams<'_> {
         .into_iter()
         .filter(|&(_, is_present)| is_present)
         .map(|(matrix, _)| with_shape(matrix))
+        .chain(self.hybrid_matrices(model))
         .collect()
+    }
+
+    /// Returns the matrices of the delta rule and of the output gate.
+    fn hybrid_matrices(&self, model: &Int16Model) -> Vec<(FeatureMatrix, MatrixShape)> {
+        let width = model.width as usize;
+        let channels = |blocks: Blocks| blocks.count << blocks.log;
+        let mut sides = Vec::new();
+        if let Some(rule) = &self.features.delta_rule {
+            let projected = rule.projected_blocks();
+            // Like a gain, a tap takes two inputs.
+            let taps = (2 * DeltaRule::TAPS * projected.count)
+                .next_multiple_of(1 << model.tile_k_log.min(31));
+            sides = vec![
+                (FeatureMatrix::DeltaQkv, width, channels(projected)),
+                (
+                    FeatureMatrix::DeltaGates,
+                    width,
+                    channels(rule.gate_blocks(model)),
+                ),
+                (FeatureMatrix::DeltaTaps, taps, 1 << projected.log),
+                (
+                    FeatureMatrix::DeltaOutput,
+                    channels(rule.value_blocks()),
+                    width,
+                ),
+            ];
+        }
+        if self.has_output_gate() {
+            let gated = channels(self.gated_blocks(model));
+            sides.push((FeatureMatrix::OutputGate, width, gated));
+        }
+        let with_shape = |(kind, inputs, outputs)| (kind, MatrixShape { inputs, outputs });
+        sides.into_iter().map(with_shape).collect()
+    }
+
+    /// Returns the blocks of channels that an output gate multiplies.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn gated_blocks(&self, model: &Int16Model) -> Blocks {
+        let values = model.value_norm_shape().blocks;
+        let mix = Blocks {
+            count: values.count * model.order().group(),
+            ..values
+        };
+        let rule = self.features.delta_rule.as_ref();
+        rule.map_or(mix, DeltaRule::value_blocks)
+    }
+
+    /// Returns the blocks of outputs of one of the layer's feature matrices.
+    pub(crate) fn feature_blocks(
+        &self,
+        model: &Int16Model,
+        kind: FeatureMatrix,
+        outputs: usize,
+    ) -> Blocks {
+        let rule = self.features.delta_rule.as_ref();
+        let own = match kind {
+            FeatureMatrix::Latent => self.features.latents.map(|latents| latents.blocks()),
+            FeatureMatrix::DeltaQkv => rule.map(DeltaRule::projected_blocks),
+            FeatureMatrix::DeltaGates => rule.map(|rule| rule.gate_blocks(model)),
+            FeatureMatrix::OutputGate => Some(self.gated_blocks(model)),
+            _ => None,
+        };
+        own.unwrap_or_else(|| Blocks::of(outputs))
     }
 
     /// Returns the shape of the layer's gate and up matrices, then that of its down matrix. Experts

@@ -19,6 +19,8 @@ pub enum Slice {
         /// rather than the norm of the stream that it adds to.
         shares_norm: bool,
     },
+    /// The gated delta rule alone: a recurrent state in place of attention.
+    Delta,
 }
 
 impl Int16Model {

@@ -2,7 +2,8 @@
 //! tag and then its fields. A 64-bit field takes two words, the low one first.
 
 use crate::circuit::descriptor::{
-    Experts, Latents, LayerFeatures, PostNorm, QkNorm, SigmoidRouting, Slice, SoftCap,
+    DeltaHead, DeltaRule, Experts, Latents, LayerFeatures, PostNorm, QkNorm, SigmoidRouting, Slice,
+    SoftCap, WrappedScale,
 };
 
 const STREAM_SHIFT_TAG: u32 = 1;
@@ -26,9 +27,14 @@ const VALUE_NORM_TAG: u32 = 18;
 const LATENTS_TAG: u32 = 19;
 const SIGMOID_ROUTING_TAG: u32 = 20;
 const FINE_ATTENTION_TAG: u32 = 21;
+const DELTA_SLICE_TAG: u32 = 25;
+const OUTPUT_GATE_TAG: u32 = 26;
 
 /// Maximum number of words of one layer, most of which are frequencies and biases.
 pub(super) const MAX_WORDS: usize = 1 << 15;
+
+/// Maximum number of heads in a delta slice, and of channels in one.
+const MAX_DELTA_SIZE: u32 = 1024;
 
 const fn halves(value: u64) -> [u32; 2] {
     [value as u32, (value >> 32) as u32]
@@ -61,6 +67,59 @@ impl Words<'_> {
 
     fn post_norm(&mut self) -> Option<PostNorm> {
         Some(PostNorm::new(self.long()?, self.byte()?))
+    }
+
+    fn wrapped_scale(&mut self) -> Option<WrappedScale> {
+        Some(WrappedScale::new(self.byte()?, self.byte()?))
+    }
+
+    fn delta_head(&mut self) -> Option<DeltaHead> {
+        let bias = self.word()?.cast_signed();
+        Some(DeltaHead::new(
+            bias,
+            self.word()?,
+            self.word()?,
+            self.long()?,
+        ))
+    }
+
+    fn delta_rule(&mut self) -> Option<DeltaRule> {
+        let [key_heads, value_heads, head_dim] = [self.word()?, self.word()?, self.word()?];
+        // Sizes are computed from these fields before the layer is checked, and must not overflow.
+        if key_heads.max(value_heads).max(head_dim) > MAX_DELTA_SIZE {
+            return None;
+        }
+        let convolutions = [
+            self.wrapped_scale()?,
+            self.wrapped_scale()?,
+            self.wrapped_scale()?,
+        ];
+        let gates = self.wrapped_scale()?;
+        let eps = [self.long()?, self.long()?];
+        let heads = (0..value_heads).map(|_| self.delta_head());
+        let heads = heads.collect::<Option<_>>()?;
+        Some(DeltaRule::new(
+            key_heads,
+            head_dim,
+            convolutions,
+            gates,
+            eps,
+            heads,
+        ))
+    }
+}
+
+/// Appends the tag and the fields of a delta slice.
+fn push_delta_rule(words: &mut Vec<u32>, rule: &DeltaRule) {
+    let value_heads = rule.heads.len() as u32;
+    words.extend([DELTA_SLICE_TAG, rule.key_heads, value_heads, rule.head_dim]);
+    for scale in rule.convolutions.iter().chain([&rule.gates]) {
+        words.extend([scale.shift, scale.fraction].map(u32::from));
+    }
+    words.extend(rule.eps.into_iter().flat_map(halves));
+    for head in &rule.heads {
+        words.extend([head.bias.cast_unsigned(), head.offset, head.gain]);
+        words.extend(halves(head.eps));
     }
 }
 
@@ -110,7 +169,8 @@ impl LayerFeatures {
             Some(Slice::FeedForward { inner, shares_norm }) => {
                 words.extend([FEED_FORWARD_SLICE_TAG, inner, shares_norm.into()]);
             }
-            None => {}
+            // A delta slice is encoded with its rule.
+            Some(Slice::Delta) | None => {}
         }
         for (tag, list) in [
             (SINKS_TAG, &self.sinks),
@@ -151,6 +211,10 @@ impl LayerFeatures {
             words.extend(routing.bias.iter().map(|bias| bias.cast_unsigned()));
         }
         words.extend(self.fine_attention.then_some(FINE_ATTENTION_TAG));
+        if let Some(rule) = &self.delta_rule {
+            push_delta_rule(&mut words, rule);
+        }
+        words.extend(self.output_gate.then_some(OUTPUT_GATE_TAG));
         words.into_iter().map(u32::cast_signed).collect()
     }
 
@@ -219,6 +283,11 @@ impl LayerFeatures {
                     features.sigmoid_routing = Some(routing);
                 }
                 FINE_ATTENTION_TAG => features.fine_attention = true,
+                DELTA_SLICE_TAG => {
+                    features.slice = Some(Slice::Delta);
+                    features.delta_rule = Some(words.delta_rule()?);
+                }
+                OUTPUT_GATE_TAG => features.output_gate = true,
                 _ => return None,
             }
         }

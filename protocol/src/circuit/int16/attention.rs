@@ -21,6 +21,7 @@ use super::features::DeclaredLayer;
 use super::indexed::{self, MIN_BLOCK_LOG};
 use super::lean::LayerForm;
 use super::mix::{self, MixFormat};
+use super::output_gate::OutputGate;
 use super::projection::Projection;
 use super::residual::BranchInput;
 use super::rope::apply_rope;
@@ -163,6 +164,8 @@ pub(super) fn build(
         qk_parts: model.qk_parts(),
         is_fine: layer.features.fine_attention,
     };
+    let gate = OutputGate::of(builder, model, declared);
+    let own_norms = &u[pass.blocks.start - keys.blocks.start..];
     let latents = latents::build(builder, context, declared, u);
     let u = latents.as_deref().unwrap_or(u);
     let width = layer.attention_inputs(model);
@@ -256,7 +259,13 @@ pub(super) fn build(
             is_indexed,
         };
         let scores = add_softmax(builder, context, layer, &shape, &mut masks, queries);
-        mix_values(builder, &shape, mix, t, &scores, &blocks)
+        let limbs = mix_values(builder, &shape, mix, t, &scores, &blocks);
+        let Some(gate) = &gate else {
+            return claim_mix(builder, &shape, t, limbs);
+        };
+        let pairs = limbs[0].iter().zip(&limbs[1]);
+        let values: Vec<Expr> = pairs.map(|(&low, &high)| mix.value(low, high)).collect();
+        gate.apply(builder, t, &own_norms[t], &values)
     };
     q.iter().enumerate().map(attend).collect()
 }
@@ -464,6 +473,7 @@ fn add_softmax(
 }
 
 /// Adds the mix, the sum of the values v weighted by p, for all group members in token block `t`.
+/// Returns the columns of its two limbs.
 fn mix_values(
     builder: &mut Builder,
     shape: &AttentionShape,
@@ -471,7 +481,7 @@ fn mix_values(
     t: usize,
     scores: &[Vec<PairWeights>],
     blocks: &[KeyBlock<'_>],
-) -> BranchInput {
+) -> [Vec<u32>; 2] {
     let vars = |s: usize| shape.heads_log + blocks[s].log;
     let n = shape.row_log + shape.heads_log + shape.value_part_log;
     let weights: Vec<Vec<(usize, Factor)>> = scores
@@ -524,6 +534,17 @@ fn mix_values(
             limbs[1].push(high);
         }
     }
+    limbs
+}
+
+/// Adds the claims on the limbs of token block `t`'s mix.
+fn claim_mix(
+    builder: &mut Builder,
+    shape: &AttentionShape,
+    t: usize,
+    mut limbs: [Vec<u32>; 2],
+) -> BranchInput {
+    let n = shape.row_log + shape.heads_log + shape.value_part_log;
     let inputs = limbs[0].len();
     let limbs = [0, 1].map(|l| {
         let all = Logical {

@@ -9,8 +9,11 @@ use super::super::encode::MAX_CHANNELS;
 use super::super::expr::Expr;
 use super::super::segment::{Factor, MatrixShape, log2_ceil};
 use super::super::shape::{Blocks, tiled};
+use super::projection::Projection;
 use super::rope::MAX_FREQUENCY_SETS;
-use super::{MAX_BLOCKS, StreamBits, biases_are_valid, latents, residual, sigmoid};
+use super::{
+    MAX_BLOCKS, StreamBits, biases_are_valid, delta, latents, output_gate, residual, sigmoid,
+};
 use std::collections::BTreeSet;
 
 /// Checks the ranges of a layer's features, and that they suit the model.
@@ -53,6 +56,8 @@ pub(super) fn check(
     }
     check_vectors(model, features)?;
     check_slice(model, flags, features)?;
+    delta::check(model, features)?;
+    output_gate::check(model, layer)?;
     latents::check(model, features)?;
     sigmoid::check(model, features)?;
     features.experts.map_or(Ok(()), |experts| {
@@ -99,6 +104,7 @@ fn check_slice(
     let has_unused_features = match features.slice {
         None => return Ok(()),
         Some(Slice::Attention) => features.experts.is_some(),
+        Some(Slice::Delta) => features.experts.is_some() || has_attention_features(features),
         Some(Slice::FeedForward { inner, .. }) => {
             let inner = inner as usize;
             if !(1..=MAX_CHANNELS).contains(&inner)
@@ -110,15 +116,7 @@ fn check_slice(
                     "a slice's inner channels are not whole tiles, or need too many blocks",
                 );
             }
-            features.frequencies.is_some()
-                || features.qk_norm.is_some()
-                || features.score_cap.is_some()
-                || !features.sinks.is_empty()
-                || !features.v_bias.is_empty()
-                || features.mix_fraction != 0
-                || features.value_norm.is_some()
-                || features.latents.is_some()
-                || features.fine_attention
+            has_attention_features(features)
         }
     };
     if has_unused_features {
@@ -130,13 +128,32 @@ fn check_slice(
     Ok(())
 }
 
+const fn has_attention_features(features: &LayerFeatures) -> bool {
+    features.frequencies.is_some()
+        || features.qk_norm.is_some()
+        || features.score_cap.is_some()
+        || !features.sinks.is_empty()
+        || !features.v_bias.is_empty()
+        || features.mix_fraction != 0
+        || features.value_norm.is_some()
+        || features.latents.is_some()
+        || features.fine_attention
+        || features.output_gate
+}
+
 /// Runs the checks that concern several layers.
 pub(super) fn check_across_layers(
     model: &Int16Model,
     flags: DecoderFlags,
     layers: &[LayerParams<'_>],
 ) -> Result<(), &'static str> {
-    let follows_slice = |index: usize| index > 0 && !layers[index - 1].has_attention();
+    let follows_slice = |index: usize| {
+        index > 0
+            && matches!(
+                layers[index - 1].features.slice,
+                Some(Slice::FeedForward { .. })
+            )
+    };
     if (0..layers.len()).any(|index| layers[index].shares_norm() && !follows_slice(index)) {
         return Err("a slice shares its norm, but does not follow a feed-forward slice");
     }
@@ -225,11 +242,7 @@ impl<'a> DeclaredLayer<'a> {
     pub fn new(builder: &mut Builder, model: &Int16Model, spec: &'a LayerParams<'a>) -> Self {
         let mut matrices = Vec::new();
         for (kind, shape) in spec.feature_matrices(model) {
-            let latents = spec
-                .features
-                .latents
-                .filter(|_| kind == FeatureMatrix::Latent);
-            let blocks = latents.map_or(Blocks::of(shape.outputs), |latents| latents.blocks());
+            let blocks = spec.feature_blocks(model, kind, shape.outputs);
             let shape = MatrixShape {
                 outputs: 1 << blocks.log,
                 ..shape
@@ -248,6 +261,17 @@ impl<'a> DeclaredLayer<'a> {
             .iter()
             .copied()
             .filter(move |m| m.kind == kind)
+    }
+
+    /// Returns a matrix as a projection without biases. The layer must have its feature.
+    pub fn projection(&self, kind: FeatureMatrix) -> Projection {
+        let matrices: Vec<usize> = self.blocks(kind).map(|block| block.index).collect();
+        let shape = self.matrix(kind).map(|block| block.shape);
+        let blocks = Blocks {
+            count: matrices.len(),
+            log: shape.map_or(0, |shape| log2_ceil(shape.outputs)),
+        };
+        Projection::declared(shape.map_or(1, |shape| shape.inputs), blocks, matrices)
     }
 
     /// Returns a matrix of one block, which exists exactly if the layer has its feature.
@@ -274,14 +298,19 @@ impl DeclaredMatrix {
         builder.sum(name, vec![(self.input_vars(), factors)], log_size, window)
     }
 
+    /// Adds the sum `{name}.sum`, which has the weights of one input in every row.
+    pub fn input(&self, builder: &mut Builder, name: &str, input: usize, window: Window) -> Expr {
+        let rows = 0..1u32 << builder.circuit().token_log;
+        let entries = rows.map(|row| (row, input as u32)).collect();
+        let selection = builder.selection(self.input_vars(), entries);
+        self.sum(builder, &format!("{name}.sum"), selection, window)
+    }
+
     /// Copies one limb of the gains of a block of channels into a column, which all token blocks
     /// share. Unlike a weight, the column is range-checked and can be multiplied.
     pub fn gains(&self, builder: &mut Builder, block: usize, limb: usize, window: Window) -> Expr {
         let name = format!("{}.{block}.{limb}", self.kind.name());
-        let rows = 0..1u32 << builder.circuit().token_log;
-        let entries = rows.map(|row| (row, (2 * block + limb) as u32)).collect();
-        let selection = builder.selection(self.input_vars(), entries);
-        let weights = self.sum(builder, &format!("{name}.sum"), selection, window);
+        let weights = self.input(builder, &name, 2 * block + limb, window);
         let log_size = self.log_size(builder);
         let column = Expr::col(builder.bound_column(&name, log_size, window));
         builder.constrain(&name, column.clone() - weights, log_size, &[]);

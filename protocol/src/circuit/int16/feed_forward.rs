@@ -52,6 +52,7 @@ pub(super) fn build(
                 None => activation_limbs(builder, &activation, &gate_output, first_index, blocks),
                 Some((shift, up)) => {
                     let up_output = up.project(builder, "up", u, first_index);
+                    let up_output: Vec<Expr> = up_output.into_iter().map(Expr::col).collect();
                     gated_limbs(
                         builder,
                         &activation,
@@ -64,24 +65,32 @@ pub(super) fn build(
                     )
                 }
             };
-            let log_size = builder.circuit().token_log + blocks.log;
-            let mut limb = limbs.into_iter().enumerate().map(|(k, columns)| {
-                let all = Logical {
-                    blocks: columns,
-                    lo: log_size,
-                    hi: blocks.hi(),
-                };
-                claim_input(builder, &format!("inner.{token_block}.{k}"), &all)
-            });
-            // There are always two limbs, so the fallback is never used.
-            BranchInput::dense([0, 1].map(|_| limb.next().unwrap_or(Factor::RealTokens)))
+            claim_limbs(builder, token_block, limbs, blocks)
         })
         .collect()
 }
 
+/// Adds the claims on the two limbs of a token block's inner channels.
+pub(super) fn claim_limbs(
+    builder: &mut Builder,
+    token_block: usize,
+    mut limbs: [Vec<u32>; 2],
+    blocks: Blocks,
+) -> BranchInput {
+    let log_size = builder.circuit().token_log + blocks.log;
+    BranchInput::dense([0, 1].map(|k| {
+        let all = Logical {
+            blocks: std::mem::take(&mut limbs[k]),
+            lo: log_size,
+            hi: blocks.hi(),
+        };
+        claim_input(builder, &format!("inner.{token_block}.{k}"), &all)
+    }))
+}
+
 /// Returns the columns of the activation table: the gate's output, and the activation or, in an
 /// ungated block, its two limbs.
-fn activation_columns(layer: &LayerParams<'_>) -> Vec<TableColumn> {
+pub(super) fn activation_columns(layer: &LayerParams<'_>) -> Vec<TableColumn> {
     let gate = TableColumn::Identity { offset: -(1 << 15) };
     let values = layer.activation;
     let function = |values| TableColumn::Function(Arc::new(values));
@@ -128,11 +137,11 @@ fn activation_limbs(
 
 /// Adds `h = floor((g t + 2^(s-1)) / 2^s)`, where g is the activation, t the up projection and s is
 /// `shift`, and returns the limb columns of h.
-fn gated_limbs(
+pub(super) fn gated_limbs(
     builder: &mut Builder,
     activation: &[TableColumn],
     gate_output: &[u32],
-    up_output: &[u32],
+    up_output: &[Expr],
     first_index: usize,
     shift: usize,
     low_bits: usize,
@@ -141,7 +150,7 @@ fn gated_limbs(
     let log_size = builder.circuit().token_log + blocks.log;
     let table = activation_table(builder, "activation", activation);
     let mut out = [Vec::new(), Vec::new()];
-    for (i, (&gate_output, &t)) in gate_output.iter().zip(up_output).enumerate() {
+    for (i, (&gate_output, t)) in gate_output.iter().zip(up_output).enumerate() {
         let name = format!("inner.{}", first_index + i);
         let g = builder.column(&format!("{name}.g"), log_size);
         builder.lookup(
@@ -150,7 +159,7 @@ fn gated_limbs(
             log_size,
             false,
         );
-        let product = Expr::col(g) * Expr::col(t);
+        let product = Expr::col(g) * t.clone();
         let limbs = round_product(builder, &name, product, shift, low_bits, log_size);
         out.iter_mut().zip(limbs).for_each(|(out, h)| out.push(h));
     }

@@ -2,7 +2,7 @@
 //! the boundaries, the pass's token blocks are numbered from 0.
 
 use super::super::builder::Builder;
-use super::super::descriptor::{Bias, FeatureMatrix, LayerParams};
+use super::super::descriptor::{Bias, DeltaRule, FeatureMatrix, LayerParams};
 use super::super::expr::Expr;
 use super::super::passes::Pass;
 use super::super::segment::Factor;
@@ -12,7 +12,7 @@ use super::branch::BranchOutput;
 use super::features::DeclaredLayer;
 use super::projection::Projection;
 use super::residual::{self, BranchInput};
-use super::{Context, Limbs, attention, claim_input, experts, feed_forward, norm};
+use super::{Context, Limbs, attention, claim_input, delta, experts, feed_forward, norm};
 use std::ops::Range;
 
 /// The inputs that all steps of a layer share.
@@ -38,7 +38,11 @@ pub(super) fn build(
             .map(|block| boundary::receive(builder, context, block))
             .collect(),
     };
-    if !spec.has_attention() {
+    if let Some(rule) = &spec.features.delta_rule {
+        for (t, x) in layer.recur(builder, rule).iter().enumerate() {
+            layer.send(builder, t, x);
+        }
+    } else if !spec.has_attention() {
         layer.feed_forward_slice(builder);
     } else if spec.has_feed_forward() {
         layer.both_blocks(builder);
@@ -129,6 +133,24 @@ impl Layer<'_> {
             output.add(builder, context, "attn", t, &x, v)
         };
         mixed.iter().enumerate().map(add).collect()
+    }
+
+    /// Adds the gated delta rule, and returns the stream after it.
+    fn recur(&self, builder: &mut Builder, rule: &DeltaRule) -> Vec<Limbs> {
+        let Self {
+            context, declared, ..
+        } = self;
+        let u = self.claim_norms(builder, self.pass.blocks.clone());
+        let gated = delta::build(builder, context, declared, rule, &u);
+        let spec = declared.spec.o;
+        let matrix =
+            (declared.projection(FeatureMatrix::DeltaOutput)).with_bias(builder, &spec.bias);
+        let output = BranchOutput::new(builder, context, spec, matrix, None, None);
+        let add = |(t, v): (usize, &BranchInput)| {
+            let x = self.shifted_stream(builder, t);
+            output.add(builder, context, "attn", t, &x, v)
+        };
+        gated.iter().enumerate().map(add).collect()
     }
 
     /// Adds the feed-forward block of the norm `u` to the stream `x`, and sends the result.

@@ -29,8 +29,18 @@ impl MixFormat {
     pub fn new(layer: &LayerParams<'_>) -> Self {
         Self {
             shift: layer.features.mix_shift().into(),
-            low_bits: layer.o.low.into(),
+            // Behind an output gate, `o` reads other limbs.
+            low_bits: if layer.has_output_gate() {
+                8
+            } else {
+                layer.o.low.into()
+            },
         }
+    }
+
+    /// Returns the mix that two limbs stand for.
+    pub fn value(self, low: u32, high: u32) -> Expr {
+        Expr::weighted([(low, 1), (high, 1 << self.low_bits)])
     }
 
     /// Rounds `sum`, which lies in [`SUM_WINDOW`], and returns the columns of the two limbs.

@@ -9,6 +9,8 @@
 mod attention;
 mod boundary;
 mod branch;
+#[doc(hidden)]
+pub mod delta;
 mod embed;
 mod experts;
 mod features;
@@ -24,6 +26,7 @@ mod lean;
 mod listed;
 mod mix;
 mod norm;
+mod output_gate;
 mod projection;
 mod qk_norm;
 mod ranking;
@@ -223,6 +226,11 @@ pub(super) fn build_with_form(
             None => features::check_across_layers(model, flags, &unpack_layers(model)),
         })
         .and_then(|()| check_sampling())
+        .and_then(|()| {
+            layer
+                .as_ref()
+                .map_or(Ok(()), |layer| delta::check_text(layer, text))
+        })
         .map_err(|reason| BuildError::Shape {
             segment: model.name.clone(),
             reason: reason.to_owned(),
@@ -439,7 +447,7 @@ fn check_layer(
         && (1..=softmax::MAX_SCORE_SHIFT).contains(&layer.score_shift);
     let is_valid = projection_is_valid(layer.o)
         && projection_is_valid(layer.down)
-        && (layer.o.low == 8 || layer.features.mix_fraction != 0)
+        && (layer.o.low == 8 || layer.features.mix_fraction != 0 || layer.has_output_gate())
         && vectors_are_valid
         && is_valid_activation(layer.activation)
         && shifts_are_valid;

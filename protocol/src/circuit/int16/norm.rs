@@ -7,7 +7,7 @@
 use super::super::builder::{Builder, Window};
 use super::super::expr::Expr;
 use super::super::shape::{Blocks, Logical};
-use super::scale::{NormRows, Scale, add_scale_factor};
+use super::scale::{Epsilon, NormRows, Scale, add_scale_factor};
 use super::{Context, Limbs, StreamBits};
 
 /// Range of the output `u`: a signed 16-bit integer.
@@ -40,7 +40,7 @@ pub(super) fn norm_rows(
     rows: NormRows<'_>,
     x: &Limbs,
     bits: StreamBits,
-    eps: u64,
+    eps: impl Into<Epsilon>,
 ) -> Logical {
     norm_with_fraction(builder, rows, x, bits, eps, 0).0
 }
@@ -52,7 +52,7 @@ pub(super) fn norm_with_fraction(
     rows: NormRows<'_>,
     x: &Limbs,
     bits: StreamBits,
-    eps: u64,
+    eps: impl Into<Epsilon>,
     fraction_bits: usize,
 ) -> (Logical, Vec<u32>) {
     let name = rows.name;
@@ -63,7 +63,7 @@ pub(super) fn norm_with_fraction(
     let Scale {
         integer_part: whole,
         fraction,
-    } = add_scale_factor(builder, rows, x, width.count << width.log, bits, eps);
+    } = add_scale_factor(builder, rows, x, width.count << width.log, bits, eps.into());
     let mut blocks = Vec::new();
     let mut fractions = Vec::new();
     for i in 0..width.count {

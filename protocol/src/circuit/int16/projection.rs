@@ -53,18 +53,7 @@ impl Projection {
         let matrices = (0..blocks.count)
             .map(|_| builder.matrix(inputs, 1 << blocks.log))
             .collect();
-        let biases = if bias.is_empty() { 0 } else { blocks.count };
-        let biases = (0..biases)
-            .map(|i| builder.param(blocks.slice(i, bias)))
-            .collect();
-        Self {
-            blocks,
-            input_vars: log2_ceil(inputs),
-            matrices,
-            biases,
-            hidden_bias: None,
-            bounds_outputs: true,
-        }
+        Self::declared(inputs, blocks, matrices).with_bias(builder, bias)
     }
 
     /// Wraps blocks of outputs that are already declared, and have no biases.
@@ -98,6 +87,13 @@ impl Projection {
             hidden_bias: hidden,
             ..Self::new(builder, inputs, model.blocks_of(bias), public_bias)
         }
+    }
+
+    /// Adds public biases to a projection that has none. `bias` has one entry per output, or is empty.
+    pub(super) fn with_bias(mut self, builder: &mut Builder, bias: &[i32]) -> Self {
+        let blocks = bias.chunks(1 << self.blocks.log);
+        self.biases = blocks.map(|block| builder.param(block)).collect();
+        self
     }
 
     /// Omits the outputs' range check. The caller must look up every output in a table that confines

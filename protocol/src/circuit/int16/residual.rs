@@ -142,9 +142,30 @@ pub(super) fn add_accumulators(
     spec: &ResidualProjection,
     accumulator: &dyn Fn(&mut Builder, &str, usize, usize) -> Expr,
 ) -> Limbs {
-    let bits = context.stream_bits();
-    let blocks = context.channel_blocks();
-    let log_size = builder.circuit().token_log + blocks.log;
+    let target = StreamShape {
+        bits: context.stream_bits(),
+        log_size: builder.circuit().token_log + context.channel_blocks().log,
+    };
+    add_in_shape(builder, target, name, x, spec, accumulator)
+}
+
+/// The size of the values to which a branch is added.
+#[derive(Clone, Copy)]
+pub(super) struct StreamShape {
+    pub bits: StreamBits,
+    /// log2 of the number of rows of a column.
+    pub log_size: usize,
+}
+
+/// Like [`add_accumulators`], for other values than the residual stream.
+pub(super) fn add_in_shape(
+    builder: &mut Builder,
+    StreamShape { bits, log_size }: StreamShape,
+    name: &str,
+    x: &[Expr],
+    spec: &ResidualProjection,
+    accumulator: &dyn Fn(&mut Builder, &str, usize, usize) -> Expr,
+) -> Limbs {
     let low = usize::from(spec.low);
     let shift = usize::from(spec.shift);
     let mut limbs: [Vec<u32>; 3] = Default::default();
@@ -154,30 +175,56 @@ pub(super) fn add_accumulators(
         // low 16.
         let [x0, x1, x2, wrap, top] = ["x0", "x1", "x2", "wrap", "top"]
             .map(|s| builder.column(&format!("{name}.{s}"), log_size));
-        let tables = [
-            byte_pair_table(builder),
-            wrap_table(builder, bits, spec),
-            carry_table(builder, low),
-        ];
-        builder.lookup(
-            tables[0],
-            vec![Expr::col(x0), Expr::col(x1)],
-            log_size,
-            false,
-        );
-        builder.lookup(
-            tables[1],
-            vec![Expr::col(wrap), Expr::col(x2)],
-            log_size,
-            false,
-        );
-        // The lookup of `(r, top)` below enforces this range.
-        let limit = 1i64 << (14 - low);
-        builder.assume_window(top, (-limit, limit - 1));
+        let bytes = byte_pair_table(builder);
+        let wraps = wrap_table(builder, bits, spec);
+        let carry = Carry::new(builder, low, top);
+        builder.lookup(bytes, vec![Expr::col(x0), Expr::col(x1)], log_size, false);
+        builder.lookup(wraps, vec![Expr::col(wrap), Expr::col(x2)], log_size, false);
         let out = Expr::weighted([(x0, 1), (x1, 1 << 8), (x2, 1 << 16)]);
         let half = Expr::constant((1 << shift) >> 1);
         let high = accumulator(builder, &format!("{name}.high"), i, 1) + half;
-        let carry = (out - x.clone()).scale(1 << shift) + Expr::col(wrap) - high;
+        let value = (out - x.clone()).scale(1 << shift) + Expr::col(wrap) - high;
+        let sum = accumulator(builder, &format!("{name}.low"), i, 0);
+        carry.require(builder, &name, value, sum, log_size);
+        limbs
+            .iter_mut()
+            .zip([x0, x1, x2])
+            .for_each(|(limb, column)| limb.push(column));
+    }
+    Limbs {
+        limbs,
+        log: log_size,
+    }
+}
+
+/// The rounding of a low accumulator to the unit of the high one.
+pub(super) struct Carry {
+    /// a: the number of bits that are rounded off.
+    low: usize,
+    table: usize,
+    /// The column of the carry's bits above the low 16.
+    top: u32,
+}
+
+impl Carry {
+    /// Declares the table. [`Self::require`] must follow, which bounds `top`.
+    pub fn new(builder: &mut Builder, low: usize, top: u32) -> Self {
+        let limit = 1i64 << (14 - low);
+        builder.assume_window(top, (-limit, limit - 1));
+        let table = carry_table(builder, low);
+        Self { low, table, top }
+    }
+
+    /// Requires that `carry` is the rounded `sum`, which must not exceed [`MAX_LOW_ACCUMULATOR`].
+    pub fn require(
+        self,
+        builder: &mut Builder,
+        name: &str,
+        carry: Expr,
+        sum: Expr,
+        log_size: usize,
+    ) {
+        let Self { low, table, top } = self;
         let range = builder.range_table(16);
         builder.lookup_over_integers(
             &format!("{name}.carry"),
@@ -187,7 +234,6 @@ pub(super) fn add_accumulators(
             None,
             &[],
         );
-        let sum = accumulator(builder, &format!("{name}.low"), i, 0);
         let remainder = sum + Expr::constant(1 << (low - 1)) - carry.scale(1 << low);
         // By the previous lookup, the carry is an integer in [-2^(30-a), 2^(30-a)).
         let window = (
@@ -196,20 +242,12 @@ pub(super) fn add_accumulators(
         );
         builder.lookup_over_integers(
             &format!("{name}.rest"),
-            tables[2],
+            table,
             vec![remainder, Expr::col(top)],
             log_size,
             None,
             &[Some(window)],
         );
-        limbs
-            .iter_mut()
-            .zip([x0, x1, x2])
-            .for_each(|(limb, column)| limb.push(column));
-    }
-    Limbs {
-        limbs,
-        log: log_size,
     }
 }
 

@@ -37,7 +37,8 @@ pub(crate) struct TextValues {
     tokens: usize,
     /// The rotary tables of each layer in turn. They are the allocations that circuits read.
     rotations: Vec<Arc<Vec<i32>>>,
-    has_short_block: bool,
+    /// Whether the circuit has public tables that follow from the shape alone.
+    has_other_tables: bool,
 }
 
 impl TextValues {
@@ -79,7 +80,7 @@ impl TextValues {
         Self {
             tokens: input.tokens(),
             rotations,
-            has_short_block: short.is_some(),
+            has_other_tables: short.is_some() || model.is_hybrid(),
         }
     }
 
@@ -98,12 +99,12 @@ impl TextValues {
     /// Both texts must have the same shape and short block. The builder's check for wraparound need
     /// not be repeated: a rotation has three terms, which reach at most 2^29 at any position.
     pub fn replace(&self, old: &Self, circuit: &mut Circuit) -> Option<()> {
-        // A short block's masks and biases are tables too, and stay. So that no rotation can be
-        // mistaken for one of them, all rotations must be found.
+        // A short block's masks and biases are tables too, and stay, like a delta slice's masks. So
+        // that no rotation can be mistaken for one of them, all rotations must be found.
         let is_read = |table| {
             circuit.public.iter().any(|column| matches!(column, PublicColumn::Table { values, .. } if Arc::ptr_eq(table, values)))
         };
-        if old.has_short_block && !old.rotations.iter().all(is_read) {
+        if old.has_other_tables && !old.rotations.iter().all(is_read) {
             return None;
         }
         circuit.tokens = self.tokens;
@@ -116,7 +117,7 @@ impl TextValues {
                         .position(|table| Arc::ptr_eq(table, values));
                     match index {
                         Some(index) => *values = self.rotations.get(index)?.clone(),
-                        None if old.has_short_block => {}
+                        None if old.has_other_tables => {}
                         None => return None,
                     }
                 }

@@ -49,6 +49,32 @@ pub(super) struct NormRows<'a> {
     pub log: usize,
 }
 
+/// The epsilon of a norm, as its 16-bit words from the lowest on.
+#[derive(Clone)]
+pub(super) struct Epsilon([Expr; WORDS]);
+
+const fn word_of(eps: u64, k: usize) -> i32 {
+    (eps >> (16 * k) & 0xffff) as i32
+}
+
+impl From<u64> for Epsilon {
+    fn from(eps: u64) -> Self {
+        Self(std::array::from_fn(|k| {
+            Expr::constant(word_of(eps, k).into())
+        }))
+    }
+}
+
+impl Epsilon {
+    /// Takes one epsilon for each head of a norm whose rows are (token, head).
+    pub fn of_heads(builder: &mut Builder, eps: &[u64]) -> Self {
+        Self(std::array::from_fn(|k| {
+            let words: Vec<i32> = eps.iter().map(|&eps| word_of(eps, k)).collect();
+            Expr::param(builder.param(&words))
+        }))
+    }
+}
+
 /// The scale factor of each row, in the two parts that multiply the row's elements.
 pub(super) struct Scale {
     /// Integer part `R_1`, below 2^22.
@@ -85,7 +111,7 @@ pub(super) fn add_scale_factor(
     x: &Limbs,
     width: usize,
     bits: StreamBits,
-    eps: u64,
+    eps: Epsilon,
 ) -> Scale {
     let digits: Vec<u32> = (0..DIGITS)
         .map(|k| row_column(builder, rows, &format!("g{k}"), (0, 3)))
@@ -114,7 +140,7 @@ fn constrain_sum_of_squares(
     width: usize,
     bits: StreamBits,
     digits: &[u32],
-    eps: u64,
+    eps: Epsilon,
 ) {
     let NormRows { name, log: row_log } = rows;
     let vars = x.log + log2_ceil(x.block_count());
@@ -166,10 +192,9 @@ fn constrain_sum_of_squares(
         }
     }
     let mut carry = Expr::default();
-    for (k, word) in words.into_iter().enumerate() {
+    for (k, (word, eps)) in words.into_iter().zip(eps.0).enumerate() {
         let word_digits = &digits[8 * k..8 * (k + 1)];
-        let eps = (eps >> (16 * k) & 0xffff) as i64;
-        let right = word + std::mem::take(&mut carry) + Expr::constant(eps);
+        let right = word + std::mem::take(&mut carry) + eps;
         let mut left = base4(word_digits);
         if k + 1 < WORDS {
             carry = Expr::col(row_column(

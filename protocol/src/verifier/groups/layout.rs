@@ -63,7 +63,9 @@ impl Registration<'_> {
     /// Returns the short last block of a proof of `tokens` tokens, if it has one.
     #[must_use]
     pub fn short_block(&self, tokens: usize) -> Option<ShortBlock> {
-        ShortBlock::for_tokens(tokens).filter(|_| self.merges_layers())
+        // A delta slice's chunks need all the variables of a token block.
+        let is_hybrid = || self.descriptor.int16().is_some_and(Int16Model::is_hybrid);
+        ShortBlock::for_tokens(tokens).filter(|_| self.merges_layers() && !is_hybrid())
     }
 
     /// Like [`Self::layer_form`], also for a link of a continued proof.
@@ -262,6 +264,12 @@ fn copies_that_fit(model: &Int16Model, layer: &Int16Layer, row_log: u8, rows: Sp
     let weights = width * (4 * heads * head_dim + 3 * stored * inner)
         + latents * (width + 3 * heads * head_dim)
         + padding;
+    // A channel of a delta slice's values takes about as many cells as four activations.
+    let delta = layer.features().delta_rule.map_or(0, |rule| {
+        rule.heads.len() as u128 * u128::from(rule.head_dim)
+    });
+    let activations = activations + 4 * rows * delta;
+    let weights = weights + 5 * width * delta;
     let tiles = weights >> model.tile_k_log.min(32) >> model.tile_n_log.min(32);
     let copies = |limit: u64, size: u128| (u128::from(limit) / size.max(1)) as u64;
     copies(MAX_SPAN_ACTIVATIONS, activations)

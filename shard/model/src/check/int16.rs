@@ -6,6 +6,7 @@
 //! projection. The largest singular values of a head's query and key matrices bound its scores.
 
 pub(crate) mod blocks;
+pub(crate) mod delta;
 mod experts;
 pub(crate) mod gains;
 pub(crate) mod latents;
@@ -233,15 +234,24 @@ fn check_layer(
     at: &str,
 ) -> CheckResult {
     let features = &layer.features;
+    if let Some(rule) = &features.delta_rule {
+        return delta::check(descriptor, at, layer, rule, layer_matrices);
+    }
     if layer.has_attention() {
         check_attention(descriptor, layer, layer_matrices, hidden_biases, at)?;
+        let max_mix = 1 << (15 + features.mix_fraction);
+        let reach = if features.output_gate {
+            delta::gated_reach(at, layer, layer_matrices, max_mix)?
+        } else {
+            vec![max_mix; layer_matrices.o().inputs]
+        };
         check_residual_projection(
             descriptor,
             &format!("{at} o"),
             layer_matrices.o(),
             layer.o,
             hidden_biases.hidden_or(Bias::O, &layer.o.bias),
-            &vec![1 << (15 + features.mix_fraction); layer_matrices.o().inputs],
+            &reach,
             None,
         )?;
     }

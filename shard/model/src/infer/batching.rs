@@ -130,8 +130,11 @@ impl<'d> BatchGenerator<'d> {
     /// accelerator, they also give way to weights and running sequences.
     #[must_use]
     pub fn with_prefix_cache(self, max_bytes: usize) -> Self {
+        let token_bytes = self.token_bytes.max(1);
+        let state_bytes = self.int16_model.map_or(0, int16::delta::sequence_bytes);
         Self {
-            prefix_cache: PrefixCache::new(max_bytes / self.token_bytes.max(1)),
+            prefix_cache: PrefixCache::new(max_bytes / token_bytes)
+                .with_state_tokens(state_bytes.div_ceil(token_bytes)),
             ..self
         }
     }
@@ -241,19 +244,27 @@ impl<'d> BatchGenerator<'d> {
         // The last token is always fed, because the head needs its hidden state.
         let prompt = &self.pending[index].1;
         let reusable = &prompt[..prompt.len() - 1];
-        let Some(hit) = self.prefix_cache.join(sequence, scope, reusable) else {
+        let on_cpu = self.session.sequences();
+        let resumable = |from: usize, shared: usize| {
+            let offloaded = self.offloaded.as_ref();
+            on_cpu.resumable(
+                from,
+                offloaded.map_or(shared, |it| it.resumable(from, shared)),
+            )
+        };
+        let Some(hit) = self.prefix_cache.join(sequence, scope, reusable, resumable) else {
             return 0;
         };
         self.make_room(hit.tokens, Some(hit.sequence));
         let prompt = &mut self.pending[index].1;
         if let Some(offloaded) = &mut self.offloaded
-            && !offloaded.copy_prefix(hit.sequence, sequence, &prompt[..hit.tokens])
+            && !offloaded.copy_prefix(hit.sequence, sequence, &prompt[..hit.tokens], hit.shared)
         {
             return 0;
         }
         self.session
             .sequences()
-            .copy_prefix(hit.sequence, sequence, hit.tokens);
+            .copy_prefix(hit.sequence, sequence, hit.tokens, hit.shared);
         let reused = prompt.drain(..hit.tokens);
         self.prefix_cache
             .record(reused.map(|id| InputToken { sequence, id }));

@@ -46,16 +46,25 @@ impl<'d> OffloadedSequences<'d> {
         self.is_on_cpu || self.offload.accelerator().has_room(positions)
     }
 
-    /// Starts the empty sequence `to` with `ids`, with which the sequence `from` begins. Returns
-    /// whether that worked. A failure that lasts is reported by the next step.
-    pub fn copy_prefix(&mut self, from: usize, to: usize, ids: &[u32]) -> bool {
+    /// Returns the most of a sequence's first `positions` from which the accelerator can start another.
+    pub fn resumable(&self, sequence: usize, positions: usize) -> usize {
+        let accelerator = self.offload.accelerator();
+        self.sequences.get(&sequence).map_or(positions, |own| {
+            accelerator.resumable_rows(own.cache.id, positions as u32) as usize
+        })
+    }
+
+    /// Starts the empty sequence `to` with `ids`: the resumable ones of the `shared` tokens with which
+    /// the sequence `from` begins. Returns whether that worked. A failure that lasts is reported by the
+    /// next step.
+    pub fn copy_prefix(&mut self, from: usize, to: usize, ids: &[u32], shared: usize) -> bool {
         if self.is_on_cpu {
             return true;
         }
         let original = self.sequence(from).cache.id;
         let cache = self.offload.new_cache();
         let accelerator = self.offload.accelerator();
-        let outcome = accelerator.copy_cache(original, cache.id, ids.len() as u32);
+        let outcome = accelerator.copy_cache(original, cache.id, shared as u32);
         if outcome.is_ok() {
             let ids = ids.to_vec();
             self.sequences.insert(to, OffloadedSequence { cache, ids });

@@ -49,7 +49,10 @@ struct Entry {
 #[derive(Clone, Copy)]
 pub(super) struct Hit {
     pub sequence: usize,
+    /// The number of tokens that can be copied.
     pub tokens: usize,
+    /// The number of common tokens. It is larger if a recurrent state cannot resume there.
+    pub shared: usize,
 }
 
 /// An index of running and retained sequences. The generator holds their KV caches.
@@ -57,6 +60,8 @@ pub(super) struct Hit {
 pub(super) struct PrefixCache {
     /// Maximum number of tokens in all retained sequences.
     max_tokens: usize,
+    /// The memory of a sequence's recurrent states, counted in tokens.
+    state_tokens: usize,
     entries: BTreeMap<usize, Entry>,
     clock: u64,
 }
@@ -69,9 +74,24 @@ impl PrefixCache {
         }
     }
 
-    /// Adds an empty, running sequence. Returns the longest prefix of `ids` that another sequence of
-    /// the scope has, and marks that one as used.
-    pub fn join(&mut self, sequence: usize, scope: CacheScope, ids: &[u32]) -> Option<Hit> {
+    /// Counts this many more tokens for each retained sequence.
+    pub fn with_state_tokens(self, state_tokens: usize) -> Self {
+        Self {
+            state_tokens,
+            ..self
+        }
+    }
+
+    /// Adds an empty, running sequence. Returns the longest prefix of `ids` that it can copy from another
+    /// sequence of the scope, and marks that one as used. `resumable` takes a sequence and a number of
+    /// its tokens, and says how many of them can be copied.
+    pub fn join(
+        &mut self,
+        sequence: usize,
+        scope: CacheScope,
+        ids: &[u32],
+        resumable: impl Fn(usize, usize) -> usize,
+    ) -> Option<Hit> {
         if self.max_tokens == 0 {
             return None;
         }
@@ -83,12 +103,14 @@ impl PrefixCache {
         self.entries.insert(sequence, entry);
         let hit = self
             .in_scope(scope)
-            .map(|(sequence, entry)| Hit {
+            .map(|(sequence, entry)| (sequence, common_length(&entry.ids, ids)))
+            .filter(|&(_, shared)| shared >= MIN_CACHED_TOKENS)
+            .map(|(sequence, shared)| Hit {
                 sequence,
-                tokens: common_length(&entry.ids, ids),
+                tokens: resumable(sequence, shared),
+                shared,
             })
-            .max_by_key(|hit| hit.tokens)
-            .filter(|hit| hit.tokens >= MIN_CACHED_TOKENS)?;
+            .max_by_key(|hit| (hit.tokens, hit.shared))?;
         self.clock += 1;
         let source = self.entries.get_mut(&hit.sequence)?;
         source.used_at = source.used_at.map(|_| self.clock);
@@ -149,7 +171,9 @@ impl PrefixCache {
 
     /// Returns the number of tokens in all retained sequences.
     pub fn tokens(&self) -> usize {
-        self.retained().map(|entry| entry.ids.len()).sum()
+        self.retained()
+            .map(|entry| entry.ids.len() + self.state_tokens)
+            .sum()
     }
 
     fn is_over_limit(&self) -> bool {

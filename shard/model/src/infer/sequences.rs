@@ -1,6 +1,7 @@
 //! Tracks the active sequences of a generation session, with their lengths and KV caches, and
 //! enforces the model's limits on them. Int8 and int16 decoders share this code.
 
+use super::int16::delta::RecurrentCache;
 use super::{InferError, check_vocabulary};
 
 /// A token to append to a sequence.
@@ -41,6 +42,13 @@ impl KvHeadCache {
     }
 }
 
+/// The caches of one layer, indexed by sequence. A layer uses at most one kind.
+pub(super) struct LayerCaches<'a> {
+    /// Each sequence has one for each KV head.
+    pub keys: &'a mut [Vec<KvHeadCache>],
+    pub recurrent: &'a mut [RecurrentCache],
+}
+
 /// The lengths and KV caches of all sequences, by sequence index.
 #[derive(Clone, Debug)]
 pub(super) struct Sequences {
@@ -49,6 +57,8 @@ pub(super) struct Sequences {
     lengths: Vec<Option<usize>>,
     /// KV caches, indexed by layer, sequence and KV head.
     caches: Vec<Vec<Vec<KvHeadCache>>>,
+    /// The states of delta slices, indexed by layer and sequence.
+    recurrent: Vec<Vec<RecurrentCache>>,
     /// The empty KV cache that a new sequence starts with in each layer.
     empty_cache: Vec<KvHeadCache>,
 }
@@ -61,6 +71,7 @@ impl Sequences {
             limits,
             lengths: vec![Some(0); count],
             caches: vec![vec![empty_cache.clone(); count]; limits.layers],
+            recurrent: vec![vec![RecurrentCache::default(); count]; limits.layers],
             empty_cache,
         }
     }
@@ -74,6 +85,7 @@ impl Sequences {
             self.caches
                 .iter_mut()
                 .for_each(|layer| layer.push(self.empty_cache.clone()));
+            (self.recurrent.iter_mut()).for_each(|layer| layer.push(RecurrentCache::default()));
         }
         self.lengths[sequence] = Some(0);
         sequence
@@ -86,11 +98,26 @@ impl Sequences {
             self.caches
                 .iter_mut()
                 .for_each(|layer| layer[sequence].clone_from(&self.empty_cache));
+            (self.recurrent.iter_mut())
+                .for_each(|layer| layer[sequence] = RecurrentCache::default());
         }
     }
 
-    /// Starts the empty sequence `to` with the first `positions` of the sequence `from`.
-    pub fn copy_prefix(&mut self, from: usize, to: usize, positions: usize) {
+    /// Returns the most of a sequence's first `positions` from which another can start. A recurrent
+    /// state cannot be cut back to every position.
+    pub fn resumable(&self, sequence: usize, positions: usize) -> usize {
+        RecurrentCache::resumable(
+            self.recurrent.iter().map(|layer| &layer[sequence]),
+            positions,
+        )
+    }
+
+    /// Starts the empty sequence `to` with the first `positions` of the sequence `from`. Those must be
+    /// the resumable ones of the `shared` positions that both have in common.
+    pub fn copy_prefix(&mut self, from: usize, to: usize, positions: usize, shared: usize) {
+        for layer in &mut self.recurrent {
+            layer[to] = layer[from].forked(shared);
+        }
         let length = self.length(from);
         for layer in &mut self.caches {
             let heads = layer[from].iter();
@@ -169,5 +196,13 @@ impl Sequences {
     /// Returns a layer's KV caches, indexed by sequence and KV head.
     pub fn layer_caches(&mut self, layer: usize) -> &mut [Vec<KvHeadCache>] {
         &mut self.caches[layer]
+    }
+
+    /// Like [`Self::layer_caches`], with the recurrent states.
+    pub fn all_layer_caches(&mut self, layer: usize) -> LayerCaches<'_> {
+        LayerCaches {
+            keys: &mut self.caches[layer],
+            recurrent: &mut self.recurrent[layer],
+        }
     }
 }

@@ -128,6 +128,7 @@ pub(super) fn add_matrices(
     if let Some(latents) = layer.features().latents {
         add_latents(rng, toy, latents, matrices);
     }
+    super::hybrid::add_matrices(rng, toy, model, layer, matrices);
 }
 
 /// Adds the projection to the latents, and lets `q`, `k` and `v` read them.

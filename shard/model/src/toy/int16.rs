@@ -8,7 +8,7 @@ use crate::weights::{
 };
 use obelysk_protocol::circuit::descriptor::{
     Descriptor, HeadOrder, Int16Head, Int16Layer, Int16Model, LayerFeatures, NormSpec,
-    ResidualProjection,
+    ResidualProjection, Slice,
 };
 
 /// log2 of the largest size of a tile (a block of a weight matrix) in a toy model.
@@ -143,7 +143,11 @@ pub(super) fn build(toy: &Int16Toy, features: &[LayerFeatures]) -> IntegerModel 
         .collect();
     for (layer, features) in descriptor.layers.iter_mut().zip(features.iter().cycle()) {
         let mut plain = LayerFeatures::default();
-        plain.slice = features.slice;
+        // A delta slice exists only with its rule. It drops the matrices of attention below.
+        plain.slice = features.slice.map(|slice| match slice {
+            Slice::Delta => Slice::Attention,
+            other => other,
+        });
         plain.logit_cap = features.logit_cap;
         layer.set_features(&plain);
         layer.o.low += features.mix_fraction;
@@ -158,6 +162,9 @@ pub(super) fn build(toy: &Int16Toy, features: &[LayerFeatures]) -> IntegerModel 
         }
     }
     for (layer, segment) in descriptor.layers.iter().zip(&mut weights.segments[1..]) {
+        if layer.features().slice == Some(Slice::Delta) {
+            segment.matrices.clear();
+        }
         super::features::add_matrices(&mut rng, toy, &descriptor, layer, &mut segment.matrices);
     }
     let mut model = IntegerModel {

@@ -64,7 +64,12 @@ pub(super) fn fill(
         rows,
         "mix",
         &trace.rounded_mix(features),
-        spec.o.low,
+        // Behind an output gate, `o` reads other limbs.
+        if spec.has_output_gate() {
+            8
+        } else {
+            spec.o.low
+        },
     );
     let Some(low_sums) = &feature_trace.low_sums else {
         return builder.set_cells(rows, "mix", ".sum", &trace.mix_acc);

@@ -2,24 +2,26 @@
 
 use super::row_blocks::TraceRows;
 use super::{
-    ColumnBuilder, attention, experts, features, fill_branch_input, fill_projection,
+    ColumnBuilder, attention, delta, experts, features, fill_branch_input, fill_projection,
     fill_residual_add, norm,
 };
 use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace, row_range};
+use obelysk_protocol::circuit::Pass;
+use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, LayerParams};
 use obelysk_protocol::circuit::short_block::ShortBlock;
-use obelysk_protocol::circuit::{Pass, PublicInput};
 
 /// Fills the columns of `layer`, whose incoming hidden state is `state`.
 pub(super) fn fill(
     builder: &mut ColumnBuilder<'_>,
     model: &Int16Model,
-    input: &PublicInput,
+    text: Text<'_>,
     layer: &Int16Layer,
     state: &[i32],
     trace: &Int16LayerTrace,
     feature_trace: &FeatureTrace,
 ) {
+    let input = text.input;
     let pass = feature_trace.pass.clone().unwrap_or_else(|| {
         let index = model.layers.iter().position(|l| std::ptr::eq(l, layer));
         Pass::whole(index.unwrap_or(0), input.tokens())
@@ -63,6 +65,28 @@ pub(super) fn fill(
         let mut keys = pass.keys(input, spec.window);
         keys.ranges.truncate(rows.rows());
         attention::fill(builder, model, spec, &keys, rows, trace, feature_trace);
+    }
+    if let Some((rule, own)) = features
+        .delta_rule
+        .as_ref()
+        .zip(feature_trace.delta.as_ref())
+    {
+        delta::fill(
+            builder,
+            model,
+            rule,
+            text,
+            rows,
+            own,
+            feature_trace.state.as_ref(),
+        );
+    }
+    if spec.has_output_gate() {
+        fill_projection(builder, rows, "gate", &trace.gate);
+        builder.set_cells(rows, "inner", ".g", &trace.act);
+        fill_branch_input(builder, rows, "inner", &trace.inner, spec.o.low);
+    }
+    if spec.has_attention() || features.delta_rule.is_some() {
         fill_residual_add(builder, rows, "attn", &additions[0], &x, &trace.attn);
         x = (&trace.attn.x).into();
     }

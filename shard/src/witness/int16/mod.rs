@@ -6,6 +6,7 @@
 //! every block of rows.
 
 mod attention;
+mod delta;
 mod experts;
 mod features;
 mod head;
@@ -172,7 +173,7 @@ pub(crate) fn witness_parts(
             input: x,
             trace: t,
         } => {
-            layer::fill(&mut builder, model, input, spec, x, t, features);
+            layer::fill(&mut builder, model, text, spec, x, t, features);
         }
         Trace::Head {
             input: x,

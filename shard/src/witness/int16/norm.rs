@@ -47,6 +47,19 @@ pub(super) fn fill_block(
     trace: &NormTrace,
     eps: u64,
 ) {
+    fill_rows(builder, rows, block, name, x, trace, &|_| eps);
+}
+
+/// Like [`fill_block`], with an epsilon for each row of the block.
+pub(super) fn fill_rows(
+    builder: &mut ColumnBuilder<'_>,
+    rows: TraceRows,
+    block: usize,
+    name: &str,
+    x: &[i32],
+    trace: &NormTrace,
+    eps: &dyn Fn(usize) -> u64,
+) {
     builder.set_row_block(
         RowBlock {
             rows,
@@ -102,7 +115,7 @@ fn fill_squares(
     rows: TraceRows,
     block: usize,
     trace: &NormTrace,
-    eps: u64,
+    eps: &dyn Fn(usize) -> u64,
 ) {
     let first = rows.rows_of(block).start;
     let size = rows.rows_of(block).len();
@@ -139,8 +152,9 @@ fn fill_squares(
     let mut carry = vec![0i64; size];
     for k in 0..3 {
         let word = |v: u64| (v >> (WORD_LOG * k) & 0xffff) as i64;
-        for (carry, (words, &s)) in carry.iter_mut().zip(words.iter().zip(&trace.s[first..])) {
-            *carry = (words[k] + *carry + word(eps) - word(s)) >> WORD_LOG;
+        for (row, (carry, words)) in carry.iter_mut().zip(&words).enumerate() {
+            let s = trace.s[first + row];
+            *carry = (words[k] + *carry + word(eps(row)) - word(s)) >> WORD_LOG;
         }
         builder.set(&format!("{name}.row.c{k}"), carry.iter().copied());
     }

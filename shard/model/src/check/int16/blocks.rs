@@ -47,8 +47,13 @@ pub(crate) fn product_bound<W: Copy + Into<f64>>(row: &[W], reach: &[f64]) -> f6
 /// Bounds a row's product with the inputs' high limbs. A limb is within 65/64 of the unrounded
 /// input over `2^low`. Allowing 3/2 also covers the error of floating point.
 pub(super) fn high_sum_bound(row: &[i16], low: u8, reach: &[f64]) -> i64 {
+    limb_bound(row, low, product_bound(row, reach))
+}
+
+/// Like [`high_sum_bound`], for any bound on the product with the unrounded inputs.
+pub(super) fn limb_bound(row: &[i16], low: u8, product: f64) -> i64 {
     let l1_norm: i64 = row.iter().map(|&w| i64::from(w).abs()).sum();
-    (product_bound(row, reach) / f64::from(1 << low) + 1.5 * l1_norm as f64).ceil() as i64
+    (product / f64::from(1 << low) + 1.5 * l1_norm as f64).ceil() as i64
 }
 
 #[cfg(test)]

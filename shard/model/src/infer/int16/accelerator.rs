@@ -147,7 +147,15 @@ pub trait Accelerator: Send + Sync {
         Ok(())
     }
 
-    /// Fills the empty cache `to` with the first `positions` entries of `from`.
+    /// Returns the most of a cache's first `positions` after which a pass or a copy can resume. Only a
+    /// recurrent state cannot resume everywhere; the caller then computes the other rows again.
+    #[doc(hidden)]
+    fn resumable_rows(&self, _cache: CacheId, positions: u32) -> u32 {
+        positions
+    }
+
+    /// Fills the empty cache `to` with the first `positions` entries of `from`. Of a recurrent state, it
+    /// copies those after which `from` can resume.
     ///
     /// # Errors
     /// Fails if the device fails.

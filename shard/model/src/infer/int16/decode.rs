@@ -7,15 +7,16 @@
 
 use super::super::batching;
 use super::super::products::{CacheAccess, GenerationProducts};
-use super::super::sequences::{DecoderLimits, InputToken, KvHeadCache, Sequences};
+use super::super::sequences::{DecoderLimits, InputToken, KvHeadCache, LayerCaches, Sequences};
 use super::super::source::Source;
 use super::super::{InferError, check_head_rows, check_size};
 use super::attention_cached::CachedAttention;
+use super::delta::{CachedDelta, RecurrentCache};
 use super::experts::Mixture;
 use super::features::{LogitCap, apply_qk_gain, coarsen, post_norm, qk_norm_input};
 use super::forward::{
-    activate, add_to_stream, embed_tokens, gated_product, limbs, norm_scale, normalise_element,
-    rotate_pair, round_accumulator,
+    activate, add_to_stream, embed_tokens, gated_output, gated_product, limbs, norm_scale,
+    normalise_element, rotate_pair, round_accumulator,
 };
 use super::range::{Overflow, RangeMonitor};
 use super::shape;
@@ -28,7 +29,7 @@ use crate::weights::LayerMatrices;
 use crate::wide;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{
-    Bias, Experts, FeatureMatrix, Int16Model, Latents, LayerParams, NormSpec,
+    Bias, DeltaRule, Experts, FeatureMatrix, Int16Model, Latents, LayerParams, NormSpec,
 };
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
 use obelysk_protocol::circuit::sampling::Noise;
@@ -107,7 +108,7 @@ impl<'d> Session<'d> {
             )?;
             let weights = source.packed(layer + 1)?;
             shape::check_packed(descriptor, &weights, layer + 1)?;
-            let caches = self.sequences.layer_caches(layer);
+            let caches = self.sequences.all_layer_caches(layer);
             pass.run_layer(layer, &spec, &weights, caches, &mut x);
         }
         self.sequences.advance_lengths(tokens);
@@ -337,7 +338,7 @@ impl<'a> ForwardPass<'a> {
         index: usize,
         spec: &LayerParams<'_>,
         weights: &PackedWeights,
-        cache: &mut [Vec<KvHeadCache>],
+        caches: LayerCaches<'_>,
         x: &mut Vec<i32>,
     ) {
         let descriptor = self.descriptor;
@@ -361,8 +362,16 @@ impl<'a> ForwardPass<'a> {
         };
         x.iter_mut()
             .for_each(|x| *x = coarsen(*x, spec.features.stream_shift));
+        if let Some(rule) = &spec.features.delta_rule {
+            return self.add_branch(
+                &layer,
+                0,
+                x,
+                &self.recur(&layer, rule, caches.recurrent, &u),
+            );
+        }
         if spec.has_attention() {
-            self.add_branch(&layer, 0, x, &self.attention(&layer, cache, &u));
+            self.add_branch(&layer, 0, x, &self.attention(&layer, caches.keys, &u));
             if !spec.has_feed_forward() {
                 return;
             }
@@ -426,9 +435,63 @@ impl<'a> ForwardPass<'a> {
         };
         let sums = attention.attend(&queries);
         let o = layer.matrices.o();
+        let gate = spec.has_output_gate().then(|| {
+            let matrix = layer.matrices.feature(FeatureMatrix::OutputGate);
+            layer.products.multiply_all(&[matrix], u)
+        });
         let inputs = self.limb_columns(o.inputs, |row, low, high| {
             for (&at, &sum) in self.channel_orders[3].iter().zip(&sums[row * o.inputs..]) {
-                [low[at], high[at]] = limbs(spec.o, coarsen(sum, spec.features.mix_shift()));
+                let mut mix = coarsen(sum, spec.features.mix_shift());
+                if let Some(gate) = &gate {
+                    let z = round_accumulator(gate[at * token_count + row], 0);
+                    mix = gated_output(spec, activate(spec, z), mix);
+                }
+                [low[at], high[at]] = limbs(spec.o, mix);
+            }
+        });
+        layer.products.multiply_all(&[o], &inputs)
+    }
+
+    /// Runs the gated delta rule, and returns the accumulators of its output projection.
+    fn recur(
+        &self,
+        layer: &Layer<'_>,
+        rule: &DeltaRule,
+        caches: &mut [RecurrentCache],
+        u: &[i16],
+    ) -> Vec<i32> {
+        let spec = layer.spec;
+        let rows = self.tokens.len();
+        let readers = [
+            FeatureMatrix::DeltaQkv,
+            FeatureMatrix::DeltaGates,
+            FeatureMatrix::OutputGate,
+        ]
+        .map(|kind| layer.matrices.feature(kind));
+        let acc = layer.products.multiply_all(&readers, u);
+        let (projected, rest) = acc.split_at(readers[0].outputs * rows);
+        let (gates, output_gate) = rest.split_at(readers[1].outputs * rows);
+        let delta = CachedDelta {
+            model: self.descriptor,
+            rule,
+            taps: &layer.matrices.feature(FeatureMatrix::DeltaTaps).gains,
+            tokens: self.tokens,
+        };
+        let (outputs, wrapped_rows) = delta.run(projected, gates, caches);
+        for row in wrapped_rows.into_iter().filter(|&row| self.is_token(row)) {
+            let _ = row;
+            layer.monitor.warn(Overflow::Recurrence);
+        }
+        let o = layer.matrices.feature(FeatureMatrix::DeltaOutput);
+        let inputs = self.limb_columns(o.inputs, |row, low, high| {
+            let mut largest = 0;
+            for (j, &value) in outputs[row * o.inputs..][..o.inputs].iter().enumerate() {
+                let activation = activate(spec, round_accumulator(output_gate[j * rows + row], 0));
+                largest = activation.wrapping_abs().max(largest);
+                [low[j], high[j]] = limbs(spec.o, gated_output(spec, activation, value.into()));
+            }
+            if self.is_token(row) {
+                layer.monitor.watch_activations(std::iter::once(largest));
             }
         });
         layer.products.multiply_all(&[o], &inputs)
@@ -673,7 +736,7 @@ fn normalise_projection(eps: u64, group: usize, y: &mut [i16]) {
     }
 }
 
-fn normalise_row(eps: u64, x: &[i32], out: &mut [i16]) {
+pub(super) fn normalise_row(eps: u64, x: &[i32], out: &mut [i16]) {
     wide!({
         let s = x.iter().fold(eps, |s, &x| {
             s.wrapping_add(u64::from(x.unsigned_abs()).pow(2))

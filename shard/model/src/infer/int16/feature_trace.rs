@@ -2,6 +2,7 @@
 //! complement the layer's own trace and use the same layout: channel `c` of row `t` is at
 //! `c * rows + t`.
 
+use super::delta::DeltaTrace;
 use super::pages::StateTrace;
 use super::trace::{NormTrace, ProjectionTrace, ResidualAddTrace};
 use obelysk_protocol::circuit::Pass;
@@ -33,6 +34,9 @@ pub struct FeatureTrace {
     /// In fine attention, the weighted sums of the values' five low bits, laid out like the mix.
     #[doc(hidden)]
     pub low_sums: Option<Vec<i32>>,
+    /// The recurrence of a delta slice. The layer's `gate`, `act` and `inner` are its output gate's.
+    #[doc(hidden)]
+    pub delta: Option<DeltaTrace>,
 }
 
 /// Trace of the latents.

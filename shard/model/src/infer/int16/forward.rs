@@ -288,7 +288,12 @@ pub(super) fn wrap_stream(descriptor: &Int16Model, value: i32) -> i32 {
 
 /// Computes the RMSNorm of every row.
 pub(super) fn norm(spec: &NormSpec, x: &[i32], rows: usize) -> NormTrace {
-    let mut s = vec![spec.eps; rows];
+    norm_with_eps(vec![spec.eps; rows], x)
+}
+
+/// Like [`norm`], with one epsilon for each row.
+pub(super) fn norm_with_eps(mut s: Vec<u64>, x: &[i32]) -> NormTrace {
+    let rows = s.len();
     crate::wide!(for row in x.chunks_exact(rows) {
         for (s, &x) in s.iter_mut().zip(row) {
             *s = s.wrapping_add(u64::from(x.unsigned_abs()).pow(2));
@@ -429,6 +434,12 @@ pub(super) fn gated_product(activation: i32, up: i16, shift: u8) -> i32 {
         .wrapping_mul(up.into())
         .wrapping_add(1i32 << (shift - 1))
         >> shift
+}
+
+/// Multiplies the output of attention or of the delta rule by the activation of its gate.
+#[inline(always)]
+pub(super) fn gated_output(spec: &LayerParams<'_>, activation: i32, value: i32) -> i32 {
+    super::features::coarsen(activation.wrapping_mul(value), spec.gated.unwrap_or(0))
 }
 
 /// Returns the accumulators of [`head`], without selecting tokens.

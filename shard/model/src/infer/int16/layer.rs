@@ -4,11 +4,13 @@ use super::super::products::{ProductCache, ProofProducts};
 use super::super::{InferError, check_size};
 use super::attention::{Attended, attention};
 use super::decode::min_rows_per_task;
+use super::delta::{self, DeltaTrace};
 use super::experts::Mixture;
 use super::feature_trace::{FeatureTrace, LatentsTrace, PostNormTrace};
 use super::features::{ScoreScale, coarsen, post_norm, qk_norm, value_norm};
 use super::forward::{
-    activate, add_biases, add_to_stream, gated_product, norm, round_accumulator, split_limbs,
+    activate, add_biases, add_to_stream, gated_output, gated_product, norm, round_accumulator,
+    split_limbs,
 };
 use super::pages::{LayerState, StateTrace};
 use super::range::{Overflow, RangeMonitor};
@@ -24,8 +26,9 @@ use crate::wide;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::continued::{PAGE_TOKENS, Text};
 use obelysk_protocol::circuit::descriptor::{
-    Bias, FeatureMatrix, Int16Model, LayerParams, ResidualProjection,
+    Bias, DeltaRule, FeatureMatrix, Int16Model, LayerParams, ResidualProjection,
 };
+use obelysk_protocol::circuit::int16::delta::check_text as check_delta_text;
 use obelysk_protocol::circuit::passes::VisibleKeys;
 use obelysk_protocol::circuit::short_block::ShortBlock;
 use obelysk_protocol::circuit::{Pass, PublicInput};
@@ -173,6 +176,17 @@ fn run_pass(
     if spec.has_attention() {
         let pages = text.inherited().div_ceil(PAGE_TOKENS);
         check_size("inherited pages", parent.pages().len().min(pages), pages)?;
+    }
+    if let Some(rule) = &spec.features.delta_rule {
+        // A recurrence needs whole blocks of the whole text.
+        let is_whole = short_block.is_none() && pass.blocks.len() == pass.tokens.count;
+        let is_valid = is_whole && check_delta_text(spec, text).is_ok();
+        check_size(
+            "texts that a delta slice cannot take",
+            (!is_valid).into(),
+            0,
+        )?;
+        delta::check_parent(rule, text, parent)?;
     }
     let state_rows = short_block.map_or(pass.tokens.rows(), ShortBlock::proved_rows);
     let rows = pass.rows().start..pass.rows().end.min(state_rows);
@@ -323,10 +337,15 @@ impl LayerPass<'_> {
         let shift = spec.features.stream_shift;
         let mut x: Vec<i32> = x.iter().map(|&x| coarsen(x, shift)).collect();
         let mut post_norms = Vec::new();
-        if spec.has_attention() {
-            let keys = pass.keys(text.input, spec.window);
-            self.project_qkv(&keys);
-            let acc = self.attend(text, &keys);
+        let mixed = match &spec.features.delta_rule {
+            Some(rule) => Some(self.recur(rule, text)),
+            None => spec.has_attention().then(|| {
+                let keys = pass.keys(text.input, spec.window);
+                self.project_qkv(&keys);
+                self.attend(text, &keys)
+            }),
+        };
+        if let Some(acc) = mixed {
             let (sum, post_norm) = self.add_branch(0, spec.o, &x, &acc);
             x.clone_from(&sum.x);
             self.trace.attn = sum;
@@ -440,7 +459,70 @@ impl LayerPass<'_> {
         trace.mix_acc = mix_acc;
         self.feature_trace.low_sums = low_sums;
         let mix = trace.rounded_mix(&self.spec.features);
+        if self.spec.has_output_gate() {
+            return self.gate_output(self.matrices.o(), &mix);
+        }
         self.project_limbs(self.spec.o, self.matrices.o(), Bias::O, &mix)
+    }
+
+    /// Runs the gated delta rule, and returns the accumulators of its output projection.
+    fn recur(&mut self, rule: &DeltaRule, text: Text<'_>) -> Vec<i32> {
+        let matrix = |kind| self.matrices.feature(kind);
+        let u = &self.trace.u;
+        let gate_sums = (self.products).accumulate(matrix(FeatureMatrix::DeltaGates), u, self.rows);
+        let (gates, wrapped_rows) = delta::round_gates(self.descriptor, rule, &gate_sums);
+        let mut trace = DeltaTrace {
+            projected: project(
+                &self.products,
+                matrix(FeatureMatrix::DeltaQkv),
+                [&[]; 2],
+                u,
+                self.rows,
+            ),
+            taps: gains::read(matrix(FeatureMatrix::DeltaTaps), usize::MAX),
+            gate_sums,
+            gates,
+            ..DeltaTrace::default()
+        };
+        let (state, has_wrapped) = delta::run_text(rule, text, self.parent, &mut trace);
+        if has_wrapped || wrapped_rows.iter().any(|&row| row < self.tokens) {
+            self.monitor.warn(Overflow::Recurrence);
+        }
+        let acc = self.gate_output(
+            self.matrices.feature(FeatureMatrix::DeltaOutput),
+            &trace.outputs,
+        );
+        self.feature_trace.state = state;
+        self.feature_trace.delta = Some(trace);
+        acc
+    }
+
+    /// Multiplies `values` by the layer's output gate, and returns the accumulators of their projection.
+    fn gate_output<T: Copy + Into<i32> + Sync>(
+        &mut self,
+        output: &Matrix,
+        values: &[T],
+    ) -> Vec<i32> {
+        let Self { spec, rows, .. } = *self;
+        let own_rows = self.rows_of(&self.pass.blocks);
+        let trace = &mut self.trace;
+        let u = row_range(&trace.u, self.state_rows, &own_rows);
+        let matrix = self.matrices.feature(FeatureMatrix::OutputGate);
+        trace.gate = project(&self.products, matrix, [&[]; 2], &u, rows);
+        trace.act = map_channels(values.len(), rows, |n, out| {
+            for (out, &y) in out.iter_mut().zip(&trace.gate.y[n * rows..]) {
+                *out = activate(spec, y);
+            }
+        });
+        let lines = trace.act.chunks_exact(rows);
+        (self.monitor).watch_activations(lines.flat_map(|line| &line[..self.tokens]).copied());
+        trace.inner = map_channels(values.len(), rows, |n, out| {
+            let factors = trace.act[n * rows..].iter().zip(&values[n * rows..]);
+            for (out, (&activation, &value)) in out.iter_mut().zip(factors) {
+                *out = gated_output(spec, activation, value.into());
+            }
+        });
+        self.project_limbs(spec.o, output, Bias::O, &self.trace.inner)
     }
 
     /// Runs the feed-forward block and returns the accumulators of its down projection.

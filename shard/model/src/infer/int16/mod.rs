@@ -13,6 +13,8 @@ mod attention;
 mod attention_cached;
 mod attention_tiles;
 pub mod decode;
+#[doc(hidden)]
+pub mod delta;
 mod experts;
 mod feature_trace;
 mod features;

@@ -10,14 +10,40 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LayerState {
     /// Each is indexed by `[keys or values][channel][token]`. Tokens beyond the text are 0.
+    /// A delta slice has its two slots in their place.
     pages: Vec<Arc<[i16]>>,
+    /// The position of each slot.
+    slot_positions: Vec<usize>,
 }
 
 impl LayerState {
     /// Wraps pages as [`Self::pages`] returns them.
     #[must_use]
     pub const fn new(pages: Vec<Arc<[i16]>>) -> Self {
-        Self { pages }
+        Self {
+            pages,
+            slot_positions: Vec::new(),
+        }
+    }
+
+    /// Returns the state of a delta slice: the position and the cells of each of its slots.
+    #[must_use]
+    pub fn of_slots(slots: [(usize, Arc<[i16]>); 2]) -> Self {
+        let (slot_positions, pages) = slots.into_iter().unzip();
+        Self {
+            pages,
+            slot_positions,
+        }
+    }
+
+    /// Returns the cells of a delta slice's slot at this position, if it has one.
+    #[must_use]
+    pub fn slot_at(&self, position: usize) -> Option<&Arc<[i16]>> {
+        let slot = self
+            .slot_positions
+            .iter()
+            .position(|&own| own == position)?;
+        self.pages.get(slot)
     }
 
     /// Returns the pages, whose cells are in the committed order.
@@ -73,7 +99,7 @@ impl LayerState {
             done += part.len();
             pages.push(cells.into());
         }
-        Self { pages }
+        Self::new(pages)
     }
 }
 

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
 /// Number of warnings that are remembered, so that they are not repeated. Each model has at most
-/// three.
+/// four.
 const MAX_REMEMBERED: usize = 1024;
 /// An activation table is clamped if this many of its last entries are equal. Any other table rises
 /// by at least half a unit per entry there.
@@ -29,6 +29,8 @@ pub enum Overflow {
     Branch,
     /// An activation.
     Activation,
+    /// A convolution, a gate, an update, the state or the output of a delta slice.
+    Recurrence,
 }
 
 /// The first overflow of one kind in a model.
@@ -41,6 +43,7 @@ pub enum Overflow {
         Overflow::Stream => "the residual stream wrapped around",
         Overflow::Branch => "a branch's output wrapped around",
         Overflow::Activation => "an activation was clipped",
+        Overflow::Recurrence => "a value of the recurrence wrapped around",
     }
 )]
 struct Warning {
@@ -76,6 +79,8 @@ impl<'a> RangeMonitor<'a> {
         // Experts that clamp their up projection also clamp the gate, as their float original does.
         let experts = spec.features.experts;
         end.filter(|_| experts.is_none_or(|experts| experts.up_clamp.is_none()))
+            // The sigmoid that gates attention's output levels off by itself.
+            .filter(|_| !spec.features.output_gate)
             .filter(|end| end[0] > 0 && **end == [end[0]; PLATEAU_ENTRIES])
             .map(|end| end[0])
     }

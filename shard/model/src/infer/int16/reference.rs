@@ -8,6 +8,7 @@
 //! `E(Lambda - z)`, where `Lambda` is the normaliser and `E` is a table of decaying exponentials in
 //! which `2^15` stands for 1, or `2^20` in fine attention.
 
+mod delta;
 mod features;
 
 use super::super::InferError;
@@ -121,6 +122,18 @@ pub fn layer_with_features(
         .iter()
         .map(|&x| rounded(x.into(), options.stream_shift) as i32)
         .collect();
+    if let Some(rule) = &options.delta_rule {
+        let outputs = delta::delta_rule(descriptor, rule, &matrices, &trace.u, input);
+        let gated = delta::output_gate(spec, &matrices, &outputs, &mut trace);
+        let output = matrices.feature(FeatureMatrix::DeltaOutput);
+        trace.attn = add_branch(
+            0,
+            spec.o,
+            &x,
+            project_limbs(spec.o, output, &[], &gated, rows),
+        );
+        x.clone_from(&trace.attn.x);
+    }
     if spec.has_attention() {
         feature_trace = project_qkv(descriptor, spec, &matrices, &hidden_biases, &mut trace);
         let norms = feature_trace.qk_norm.as_ref();
@@ -132,11 +145,14 @@ pub fn layer_with_features(
         let value_norm = feature_trace.value_norm.as_ref();
         let v = value_norm.map_or(&trace.qkv[2].y, |norm| &norm.u).clone();
         feature_trace.low_sums = attend(descriptor, spec, qk, &v, input, &mut trace);
-        let mix: Vec<i32> = trace
+        let mut mix: Vec<i32> = trace
             .mix_acc
             .iter()
             .map(|&acc| rounded(acc.into(), 15 - options.mix_fraction) as i32)
             .collect();
+        if options.output_gate {
+            mix = delta::output_gate(spec, &matrices, &mix, &mut trace);
+        }
         let acc = project_limbs(
             spec.o,
             matrices.o(),

@@ -6,8 +6,9 @@ use crate::packed::PackedWeights;
 use crate::weights::{SegmentWeights, int16_segment_shapes};
 use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{
-    Experts, Int16Model, LayerFeatures, LayerParams, MAX_TOKENS,
+    Experts, Int16Model, LayerFeatures, LayerParams, MAX_TOKENS, Slice,
 };
+use obelysk_protocol::circuit::int16::delta;
 use obelysk_protocol::circuit::{Pass, PublicInput};
 
 type ShapeResult = Result<(), InferError>;
@@ -158,7 +159,8 @@ pub(super) fn checked_layer_spec(
     ] {
         super::super::check_shift(name, value.saturating_add(1))?;
     }
-    if spec.has_attention() && descriptor.shares_norm(index + 1) {
+    let is_feed_forward = matches!(spec.features.slice, Some(Slice::FeedForward { .. }));
+    if !is_feed_forward && descriptor.shares_norm(index + 1) {
         return Err(InferError::Segment(index + 1));
     }
     check_features(descriptor, &spec)?;
@@ -192,6 +194,17 @@ fn check_features(descriptor: &Int16Model, spec: &LayerParams<'_>) -> ShapeResul
     }
     for part in features.latents.iter().flat_map(|latents| latents.parts()) {
         check_size("channels of a latent", part.len(), part.len().max(1))?;
+    }
+    let invalid_rules = usize::from(delta::check(descriptor, features).is_err());
+    check_size("invalid delta rules", invalid_rules, 0)?;
+    if spec.has_output_gate() {
+        // The gate takes the place of a feed-forward block.
+        check_size(
+            "blocks beside an output gate",
+            spec.has_feed_forward().into(),
+            0,
+        )?;
+        super::super::check_shift("gated", spec.gated.unwrap_or(0))?;
     }
     if let Some(experts) = features.experts {
         let unsuitable = features

@@ -9,13 +9,14 @@
 //! [padding](Chunk::padding) has also gone through the pipeline.
 
 use super::super::batching::MAX_ROWS_PER_STEP;
-use super::super::sequences::{InputToken, KvHeadCache};
+use super::super::sequences::{InputToken, KvHeadCache, LayerCaches};
 use super::super::source::{Repeated, Source};
 use super::super::{InferError, check_size, check_vocabulary};
 use super::accelerator::{
     Accelerator, AcceleratorCache, GenerationError, Offload, Pass, PassOutput, Row, StateReceiver,
 };
 use super::decode::ForwardPass;
+use super::delta::RecurrentCache;
 use super::forward::embed_tokens;
 use super::logits::{self, Choice};
 use super::score::{GivenCompletion, ScoreError, list_tokens};
@@ -164,6 +165,8 @@ struct SequenceState {
     boundaries: Vec<Vec<i32>>,
     /// The KV cache on the CPU, indexed by layer and KV head.
     cache: Vec<Vec<KvHeadCache>>,
+    /// The recurrent state of each layer on the CPU.
+    recurrent: Vec<RecurrentCache>,
     /// The KV cache on the accelerator. If it exists, those on the CPU are empty.
     accelerator_cache: Option<AcceleratorCache>,
 }
@@ -348,13 +351,7 @@ impl Stage {
         progress: &dyn Fn(),
     ) -> Result<(), GenerationError> {
         self.with_fallback(descriptor, source, progress, |stage| {
-            let mut state = stage.new_sequence(descriptor, Some(from))?;
-            state.padding_after = None;
-            state.rows = from.rows;
-            let original = stage.sequence_with_prefix(from)?;
-            for (copy, saved) in state.boundaries.iter_mut().zip(&original.boundaries) {
-                *copy = saved[..saved.len() / original.rows.max(1) * from.rows].to_vec();
-            }
+            let state = stage.copy_of(descriptor, source, from, progress)?;
             stage.sequences.insert(sequence, state);
             Ok(())
         })
@@ -428,7 +425,10 @@ impl Stage {
                 return Err(InferError::Sequence(chunk.sequence as usize).into());
             }
             if !self.sequences.contains_key(&chunk.sequence) {
-                let fresh = self.new_sequence(descriptor, chunk.padding_after)?;
+                let fresh = match chunk.padding_after {
+                    Some(prefix) => self.new_padding(descriptor, source, prefix, progress)?,
+                    None => self.new_sequence(descriptor),
+                };
                 self.sequences.insert(chunk.sequence, fresh);
             }
         }
@@ -450,28 +450,60 @@ impl Stage {
         output
     }
 
-    /// Creates the state of an empty sequence. Padding starts with a copy of the KV cache of the
-    /// prefix that it follows.
-    fn new_sequence(
+    /// Creates the state of an empty sequence.
+    fn new_sequence(&self, descriptor: &Int16Model) -> SequenceState {
+        let boundary_count = self.segments.len() + 1 - usize::from(self.has_head(descriptor));
+        let layers = self.layers(descriptor).len();
+        SequenceState {
+            rows: 0,
+            padding_after: None,
+            boundaries: vec![Vec::new(); boundary_count],
+            cache: vec![vec![KvHeadCache::default(); descriptor.kv_heads as usize]; layers],
+            recurrent: vec![RecurrentCache::default(); layers],
+            accelerator_cache: self.active_offload().map(Offload::new_cache),
+        }
+    }
+
+    /// Creates the state of padding, which starts with a copy of the caches of the prefix that it follows.
+    fn new_padding(
         &self,
         descriptor: &Int16Model,
-        padding_after: Option<Prefix>,
+        source: &dyn Source,
+        prefix: Prefix,
+        progress: &dyn Fn(),
     ) -> Result<SequenceState, GenerationError> {
-        let boundary_count = self.segments.len() + 1 - usize::from(self.has_head(descriptor));
-        let mut state = SequenceState {
-            rows: 0,
-            padding_after,
-            boundaries: vec![Vec::new(); boundary_count],
-            cache: vec![
-                vec![KvHeadCache::default(); descriptor.kv_heads as usize];
-                self.layers(descriptor).len()
-            ],
-            accelerator_cache: self.active_offload().map(Offload::new_cache),
-        };
-        let Some(prefix) = padding_after else {
-            return Ok(state);
-        };
+        let mut state = self.copy_of(descriptor, source, prefix, progress)?;
+        state.rows = 0;
+        state.padding_after = Some(prefix);
+        state.boundaries.fill(Vec::new());
+        Ok(state)
+    }
+
+    /// Returns the most of a sequence's first `positions` after which its caches can resume.
+    fn resumable(&self, state: &SequenceState, positions: usize) -> usize {
+        match self.active_offload().zip(state.accelerator_cache.as_ref()) {
+            Some((offload, cache)) => {
+                (offload.accelerator()).resumable_rows(cache.id, positions as u32) as usize
+            }
+            None => RecurrentCache::resumable(&state.recurrent, positions),
+        }
+    }
+
+    /// Returns a copy of a prefix's saved rows and caches. If a recurrent state cannot resume at its end,
+    /// the last rows are computed again.
+    fn copy_of(
+        &self,
+        descriptor: &Int16Model,
+        source: &dyn Source,
+        prefix: Prefix,
+        progress: &dyn Fn(),
+    ) -> Result<SequenceState, GenerationError> {
         let original = self.sequence_with_prefix(prefix)?;
+        let mut state = self.new_sequence(descriptor);
+        state.rows = self.resumable(original, prefix.rows);
+        for (copy, saved) in state.boundaries.iter_mut().zip(&original.boundaries) {
+            *copy = saved[..saved.len() / original.rows.max(1) * state.rows].to_vec();
+        }
         let caches = original
             .accelerator_cache
             .as_ref()
@@ -484,8 +516,17 @@ impl Stage {
             let length = original.cache_offset() + original.rows;
             let originals = original.cache.iter().flatten();
             for (head, original) in state.cache.iter_mut().flatten().zip(originals) {
-                *head = original.prefix(prefix.rows, length);
+                *head = original.prefix(state.rows, length);
             }
+            let layers = original.recurrent.iter();
+            state.recurrent = layers.map(|layer| layer.forked(prefix.rows)).collect();
+        }
+        let width = self.input_width(descriptor);
+        let gap = &original.boundaries[0][state.rows * width..prefix.rows * width];
+        for input in gap.chunks(MAX_ROWS_PER_STEP * width) {
+            let chunk = Chunk::new(prefix.sequence, state.rows, input);
+            let states = std::slice::from_mut(&mut state);
+            self.compute_new_rows(descriptor, source, &[chunk], false, states, progress)?;
         }
         Ok(state)
     }
@@ -502,7 +543,7 @@ impl Stage {
 
     /// Saves a chunk's new input rows and returns their number. A saved row that differs from the
     /// chunk's row came from a rejected draft or a faulty stage, so it is dropped together with all
-    /// later rows.
+    /// later rows. Saved rows after which a recurrent state cannot resume count as new.
     fn save_input(
         &self,
         descriptor: &Int16Model,
@@ -533,10 +574,18 @@ impl Stage {
         if matching_rows == rows {
             return Ok(0);
         }
-        state.rows = chunk.start + matching_rows;
+        let valid_rows = chunk.start + matching_rows;
+        let resumable = self.resumable(state, state.cache_offset() + valid_rows);
+        // Padding does not have the rows of the sequence that it follows.
+        let lacks_rows = InferError::Sequence(chunk.sequence as usize);
+        state.rows = resumable
+            .checked_sub(state.cache_offset())
+            .ok_or(lacks_rows)?;
         for (i, boundary) in state.boundaries.iter_mut().enumerate() {
-            boundary.truncate(state.rows * row_width(descriptor, self.segments.start + i));
+            let rows = if i == 0 { valid_rows } else { state.rows };
+            boundary.truncate(rows * row_width(descriptor, self.segments.start + i));
         }
+        (state.recurrent.iter_mut()).for_each(|layer| layer.truncate(resumable));
         // A cache on an accelerator has no length: new rows overwrite the dropped ones.
         let cached_values = (state.cache_offset() + state.rows) * descriptor.head_dim as usize;
         for head in state.cache.iter_mut().flatten() {
@@ -544,7 +593,7 @@ impl Stage {
             head.values.truncate(head.keys.len());
         }
         state.boundaries[0].extend_from_slice(&chunk.input[matching_rows * width..]);
-        Ok(rows - matching_rows)
+        Ok(chunk.start + rows - state.rows)
     }
 
     /// Computes and saves the rows that the sequences do not have yet: those of the repeated chunks, or
@@ -617,14 +666,22 @@ impl Stage {
                 .iter_mut()
                 .map(|state| std::mem::take(&mut state.cache[layer]))
                 .collect();
+            let mut recurrent: Vec<RecurrentCache> = states
+                .iter_mut()
+                .map(|state| std::mem::take(&mut state.recurrent[layer]))
+                .collect();
+            let own_caches = LayerCaches {
+                keys: &mut caches,
+                recurrent: &mut recurrent,
+            };
             // Work that starts on a pool thread is distributed to the other threads much sooner.
             // Weights are read outside the pool, because fetching them may wait for work that needs
             // the pool.
-            rayon::scope(|_| pass.run_layer(segment - 1, &spec, &weights, &mut caches, &mut x));
-            states
-                .iter_mut()
-                .zip(caches)
-                .for_each(|(state, cache)| state.cache[layer] = cache);
+            rayon::scope(|_| pass.run_layer(segment - 1, &spec, &weights, own_caches, &mut x));
+            for ((state, cache), recurrent) in states.iter_mut().zip(caches).zip(recurrent) {
+                state.cache[layer] = cache;
+                state.recurrent[layer] = recurrent;
+            }
             batch.save(&x, segment + 1 - self.segments.start, states);
             progress();
         }

@@ -1,6 +1,7 @@
 //! Tests the int16 decoder's reference executor against floating-point formulas, and the other
 //! executors against the reference.
 
+mod delta;
 mod features;
 
 use super::*;
