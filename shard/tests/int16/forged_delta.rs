@@ -67,7 +67,7 @@ fn a_sequence_neither_reads_the_one_before_nor_forgets_its_own_past() {
     let separate = slice(&[64, 65]);
     assert_violates(&separate, &separate.run_as(&[129]), "delta.0.1.start0");
     let whole = slice(&[129]);
-    assert_violates(&whole, &whole.run_as(&[64, 65]), "delta.0.0.next0");
+    assert_violates(&whole, &whole.run_as(&[64, 65]), "delta.0.0.clock.last");
 }
 
 #[test]
