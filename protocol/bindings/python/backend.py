@@ -8,6 +8,7 @@ import gzip
 import hashlib
 import io
 import json
+import os
 import sys
 import tarfile
 import zipfile
@@ -80,6 +81,8 @@ def package_version() -> str:
 
 def metadata(version: str) -> str:
     """Return the contents of the wheel's METADATA file."""
+    if IS_SDIST:
+        return (HERE / "PKG-INFO").read_text()
     fields = {
         "Metadata-Version": "2.4",
         "Name": "obelysk",
@@ -91,6 +94,8 @@ def metadata(version: str) -> str:
         "Requires-Dist": "wasmtime>=41",
         "Description-Content-Type": "text/markdown",
     }
+    if repository := os.environ.get("OBELYSK_REPOSITORY"):
+        fields["Project-URL"] = f"Repository, {repository}"
     head = "".join(f"{key}: {value}\n" for key, value in fields.items())
     return f"{head}\n{(HERE / 'README.md').read_text()}"
 
