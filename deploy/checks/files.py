@@ -110,6 +110,7 @@ READERS: list[tuple[str, Reader | str]] = [
     ("vllm/*.py", "ruff, mypy and tests/upstream"),
     ("checks/*.py", "ruff and mypy"),
     ("checks/requirements.txt", "pip"),
+    ("image", "ruff, mypy and tests/operations"),
     ("package", "ruff and mypy"),
     ("ruff.toml", "ruff"),
     ("*.md", "tests/tidy"),
