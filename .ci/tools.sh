@@ -132,12 +132,16 @@ cargo_deny() {
     micromamba create --quiet --yes --root-prefix "$ci/mamba" --prefix "$ci/deny" --channel conda-forge cargo-deny=0.19.0
 }
 
+# As root, installs the Debian packages of these names, unless their programs are there.
+debian_programs() {
+    ! hash "$@" 2>/dev/null && [[ $EUID == 0 ]] && command -v apt-get >/dev/null || return 0
+    local install=(env DEBIAN_FRONTEND=noninteractive apt-get install -y -q --no-install-recommends "$@")
+    # A new machine has no package lists yet.
+    { "${install[@]}" || { apt-get update -q && "${install[@]}"; }; } >/dev/null || missing "$* could not be installed"
+}
+
 # Installs Debian's `age`. Tests check that it and Obelysk can decrypt each other's files.
 age_program() {
-    if ! command -v age >/dev/null && [[ $EUID == 0 ]] && command -v apt-get >/dev/null; then
-        local install=(env DEBIAN_FRONTEND=noninteractive apt-get install -y -q --no-install-recommends age)
-        # A new machine has no package lists yet.
-        { "${install[@]}" || { apt-get update -q && "${install[@]}"; }; } >/dev/null || missing "age could not be installed" || return 1
-    fi
+    debian_programs age || return 1
     if command -v age; then export REQUIRE_AGE=1; else echo "no age: tests with it are skipped"; fi
 }

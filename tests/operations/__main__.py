@@ -18,6 +18,7 @@ from faults import faults
 from kubernetes import kubernetes
 from memory import memory
 from monitoring import prometheus
+from packages import images, installer
 from procedures import guide, recovery
 from scaling import burst, steady
 from schedulers import nomad, slurm
@@ -27,7 +28,7 @@ from shell import ROOT, run
 from upgrade import upgrade
 
 TRIALS = [guide, recovery, failover, standstill, demand, disks, upgrade, faults, memory, flood, billing]
-TRIALS += [steady, burst, nomad, slurm, kubernetes, prometheus, service, shared_speed]
+TRIALS += [steady, burst, nomad, slurm, kubernetes, prometheus, service, shared_speed, images, installer]
 
 
 def isolate(options: argparse.Namespace) -> None:
@@ -64,6 +65,7 @@ def main() -> None:
     parser.add_argument("trial", choices=trials)
     parser.add_argument("--previous", type=absolute, help="the previous release's binary, for `upgrade`")
     parser.add_argument("--model", type=absolute, help="a registered model's folder, for `shared_speed`")
+    parser.add_argument("--release", type=absolute, default=ROOT / "target/dist", help="for `images` and `installer`")
     parser.add_argument("--work", type=absolute, default=ROOT / "target/operations", help="folder for logs and servers")
     parser.add_argument("--seed", type=int, default=1, help="seed of the faults")
     parser.add_argument("--jobs", type=int, help="number of jobs [default: 5000 for `memory`, otherwise 1000]")
