@@ -1,0 +1,11 @@
+name: Set up the runner
+description: Frees disk space, and installs the tools that .ci and deploy need.
+
+runs:
+  using: composite
+  steps:
+    - uses: mamba-org/setup-micromamba@v2
+      with:
+        init-shell: none
+    - run: .github/actions/setup/prepare
+      shell: bash
