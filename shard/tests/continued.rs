@@ -9,7 +9,8 @@ use obelysk_model::cuts::{LinkLimits, LinkModel, LinkSize, plan_links};
 use obelysk_model::infer::BatchGenerator;
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
 use obelysk_model::toy::{
-    Int16Toy, Prng, all_features, int16_with_features, latent_features, slices,
+    Int16Toy, Prng, all_features, dense_block_features, int16_with_features, latent_features,
+    slices,
 };
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::continued::Answer;
@@ -183,6 +184,7 @@ fn families() -> Vec<(IntegerModel, Vec<usize>)> {
         (with(toy(0), &[all_features(&toy(0))]), vec![1, 2]),
         (with(toy(0), &[latent_features(&toy(0))]), vec![2, 1]),
         (with(toy(0), &sinks_and_experts), vec![3, 3]),
+        (with(toy(0), &[dense_block_features()]), vec![2, 1]),
     ]
 }
 

@@ -6,7 +6,9 @@ use crate::joint::JointModel;
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::BatchGenerator;
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
-use obelysk_model::toy::{Int16Toy, int16_with_features, latent_features, slices};
+use obelysk_model::toy::{
+    Int16Toy, dense_block_features, int16_with_features, latent_features, slices,
+};
 use obelysk_protocol::circuit::decoding::{Decoding, DecodingOption};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Experts, LayerFeatures, SigmoidRouting};
 use obelysk_protocol::circuit::lists::{self, SequenceLists, TokenMask, Truncation};
@@ -255,20 +257,64 @@ fn files() -> Vec<(String, Vec<u8>)> {
     files
 }
 
-#[test]
-fn the_prover_gives_the_golden_proofs_with_lists_and_experts() {
-    for (path, bytes) in files() {
+/// Returns a proof of lean layers with a dense block beside their experts, two of them merged.
+fn dense_block_files() -> Vec<(String, Vec<u8>)> {
+    let toy = Int16Toy {
+        kv_heads: 32,
+        group: 1,
+        head_dim: 4,
+        width: 24,
+        ..toys()[0]
+    };
+    let mut shifted = dense_block_features();
+    shifted.stream_shift = 1;
+    let model = register(
+        toy,
+        &[dense_block_features(), shifted, dense_block_features()],
+    );
+    let input = input(&model.model, &[(66, 2)], 0);
+    assert!(model.registered.short_block(input.tokens()).is_some());
+    assert_eq!(model.registered.layer_form(input.tokens()), LayerForm::Lean);
+    let path = |name| format!("reference-5/dense-block/{name}");
+    vec![
+        (path("registered.obr"), model.registered.write()),
+        (path("greedy.obk"), proof(&model, &input)),
+    ]
+}
+
+fn assert_golden(files: Vec<(String, Vec<u8>)>) {
+    for (path, bytes) in files {
         let golden = fs::read(format!("{GOLDEN}/{path}")).unwrap();
         assert!(bytes == golden, "{path}");
     }
 }
 
-#[test]
-#[ignore = "writes golden files"]
-fn write_golden_proofs_with_lists_and_experts() {
-    for (path, bytes) in files() {
+fn write_golden(files: Vec<(String, Vec<u8>)>) {
+    for (path, bytes) in files {
         let path = Path::new(GOLDEN).join("new").join(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, bytes).unwrap();
     }
+}
+
+#[test]
+fn the_prover_gives_the_golden_proofs_with_lists_and_experts() {
+    assert_golden(files());
+}
+
+#[test]
+#[ignore = "writes golden files"]
+fn write_golden_proofs_with_lists_and_experts() {
+    write_golden(files());
+}
+
+#[test]
+fn the_prover_gives_the_golden_proof_with_a_dense_block() {
+    assert_golden(dense_block_files());
+}
+
+#[test]
+#[ignore = "writes golden files"]
+fn write_golden_proof_with_a_dense_block() {
+    write_golden(dense_block_files());
 }

@@ -41,7 +41,7 @@ def all_cases(forgeries: Path | None, seed: int, *, long: bool) -> Iterator[Case
         random = Random(f"{seed} inputs of {name}")
         yield from list_cases(honest, random, long=long)
         yield from decoding_cases(honest, random)
-        if name in SHORT_RUN_FEATURES or (long and name.startswith(("reference-2", FINE_PROOF))):
+        if name in SHORT_RUN_FEATURES or (long and name.startswith(("reference-2", "reference-5", FINE_PROOF))):
             yield from feature_cases(honest, random, long=long)
         if name in (*SHORT_RUN_FEATURES, FINE_PROOF):
             yield from fine_tag_cases(honest)

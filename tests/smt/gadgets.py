@@ -118,7 +118,7 @@ EMBEDDING = [
 
 LAYER = [
     Gadget("stream shift", r"shifted\.\d+\.[01]"),
-    Gadget("gains", r"(q|k|o|down)\.gain\.\d+\.[01]"),
+    Gadget("gains", r"(q|k|o|down|dense|experts)\.gain\.\d+\.[01]"),
     *LATENTS,
     Gadget("projection", r"[qkv]\.\d+\.y"),
     *QK_NORM,
@@ -141,6 +141,9 @@ LAYER = [
     Gadget("activation or gated product", r"inner\.\d+\.[01]", bounded_inputs=True),
     *ROUTER,
     *EXPERTS,
+    # With a dense block beside the experts, "ffn_branch" is the sum of these two norms.
+    residual_stream("(dense|experts)_branch"),
+    *norm("(dense|experts)_post_norm"),
     *branch("ffn"),
     *norm("next_norm"),
 ]

@@ -44,6 +44,7 @@ MROPE = {"rope_scaling": {"type": "mrope", "mrope_section": [2, 1, 1]}}
 ALTERNATING = {"sliding_window": 4, "layer_types": ["sliding_attention", "full_attention"]}
 GEMMA4 = ALTERNATING | {"head_dim": 6, "global_head_dim": 16, "hidden_size_per_layer_input": 0, "num_key_value_heads": 2}
 GEMMA4 |= {"pad_token_id": 0}
+GEMMA4_EXPERTS = {"enable_moe_block": True, "num_experts": 5, "top_k_experts": 2, "moe_intermediate_size": 4}
 SIGMOID = {"n_routed_experts": 6, "num_experts_per_tok": 2, "moe_intermediate_size": 4, "first_k_dense_replace": 1}
 LATENTS = {"q_lora_rank": 12, "kv_lora_rank": 8, "qk_rope_head_dim": 6, "qk_nope_head_dim": 4, "num_key_value_heads": 2}
 LONGROPE = {"type": "longrope", "short_factor": [1.0, 1.5, 2.0], "long_factor": [3.0] * 3}
@@ -108,6 +109,7 @@ FAMILIES: dict[str, list[Settings]] = {
         {"n_group": 2, "topk_group": 1, "rope_interleave": False} | yarn(mscale=2.0, mscale_all_dim=0.5),
     ],
     "gemma4_text": [GEMMA4 | {"attention_k_eq_v": True, "num_global_key_value_heads": 1}, {"rms_norm_eps": 0.1}],
+    "gemma4_moe": [GEMMA4 | GEMMA4_EXPERTS | {"model_type": "gemma4_text"}, {"rms_norm_eps": 0.1, "top_k_experts": 3}],
     "gemma4": [wrapping(GEMMA4 | {"final_logit_softcapping": 2.0}, VISION | {"position_embedding_size": 4})],
     "gemma4_unified": [wrapping(GEMMA4, {"patch_size": 1, "mm_embed_dim": 4, "mm_posemb_size": 4, "output_proj_dims": 4})],
     "mistral3": [wrapping({"model_type": "mistral", "head_dim": 8}, VISION | {"model_type": "pixtral"})],

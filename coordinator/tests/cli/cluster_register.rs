@@ -350,6 +350,7 @@ fn nodes_give_a_sliced_mixture_of_experts_its_local_id() {
 #[ignore = "long: the journeys cover its main path"]
 fn nodes_give_gemma4_and_deepseek_their_local_ids() {
     assert_nodes_give_the_local_id(tiny::Variant::Gemma4, "--slice-weights=1000000");
+    assert_nodes_give_the_local_id(tiny::Variant::Gemma4Moe, "--slice-weights=1000000");
     assert_nodes_give_the_local_id(tiny::Variant::DeepSeekV3, "--slice-weights=16000");
 }
 

@@ -438,7 +438,7 @@ fn slices_of_a_mixture_generate_and_score_as_a_local_run_does() {
 #[test]
 #[ignore = "long: registers two models and starts two clusters"]
 fn gemma4_and_deepseek_generate_and_score_as_a_local_run_does() {
-    for variant in [Variant::Gemma4, Variant::DeepSeekV3] {
+    for variant in [Variant::Gemma4, Variant::Gemma4Moe, Variant::DeepSeekV3] {
         let (registrar, cluster) = variant_on_cluster(variant);
         prove_batch(&registrar, &cluster, 2, 5);
     }

@@ -96,7 +96,7 @@ fn a_gate_circuit_gives_the_bytes_of_the_cpu() {
 #[ignore = "long: interprets two whole proofs"]
 fn gemma4_and_deepseek_give_the_bytes_of_the_cpu() {
     let Some(machine) = stand_in() else { return };
-    for variant in [Variant::Gemma4, Variant::DeepSeekV3] {
+    for variant in [Variant::Gemma4, Variant::Gemma4Moe, Variant::DeepSeekV3] {
         let home = TestHome::empty();
         std::fs::create_dir(home.path("source")).unwrap();
         let options = Options {

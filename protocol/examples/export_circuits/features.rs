@@ -7,7 +7,8 @@ use crate::models::{
     build_circuit, build_layer, layer_with_largest_activation, tiny_model,
 };
 use obelysk_protocol::circuit::descriptor::{
-    Experts, Int16Model, Latents, LayerFeatures, PostNorm, QkNorm, SigmoidRouting, Slice, SoftCap,
+    DenseBlock, Experts, Int16Model, Latents, LayerFeatures, PostNorm, QkNorm, SigmoidRouting,
+    Slice, SoftCap,
 };
 use obelysk_protocol::circuit::{BuildError, Circuit, PublicInput, Sequence};
 
@@ -66,6 +67,7 @@ pub fn for_each_case(export: &mut dyn FnMut(Case) -> Result<()>) -> Result<()> {
         .chain(latent_models())
         .chain(fine_models())
         .chain(fine_slices())
+        .chain(dense_block_models())
     {
         add(
             format!("{} heads, {:?}", model.heads, model.layers[0].features()),
@@ -211,6 +213,28 @@ pub fn slice_models() -> Vec<Int16Model> {
         }),
     ];
     SCORE_SHIFTS.map(with_sinks).chain(others).collect()
+}
+
+/// Returns layers with a dense block beside their experts, for each width of the stream and each
+/// shift of their sum. The block itself has the gadgets of a plain layer.
+pub fn dense_block_models() -> impl Iterator<Item = Int16Model> {
+    let model = |stream_bits, sum_shift| {
+        let shifts = Shifts {
+            stream_bits,
+            stream_shift: 0,
+            ..GATED
+        };
+        let model = tiny_model(shifts, 1);
+        let layer = model.layers[0].clone();
+        let inner = 2 * model.ffn;
+        with_features(model, |features| {
+            features.post_norms = Some([PostNorm::new(EPS, 0); 2]);
+            features.experts = Some(Experts::new(2, 1, true, GATED.score_shift));
+            features.dense_block = (layer.gated)
+                .map(|shift| DenseBlock::new(inner, shift, &layer.down, [EPS; 2], sum_shift));
+        })
+    };
+    STREAM_BITS.flat_map(move |bits| (0..=STREAM_BITS.end() - bits).map(move |t| model(bits, t)))
 }
 
 /// Returns slices of attention whose mix has each number of fractional bits, in each split.

@@ -3,7 +3,8 @@
 
 use crate::Result;
 use crate::features::{
-    attention_models, fine_models, latent_models, router_models, slice_models, with_features,
+    attention_models, dense_block_models, fine_models, latent_models, router_models, slice_models,
+    with_features,
 };
 use crate::models::{
     CircuitVariant, EMBEDDING, GATED, HEAD, LAYER, UNGATED, build_with_form, tiny_model,
@@ -55,6 +56,7 @@ pub fn for_each_variant(export: &mut dyn FnMut(Variant) -> Result<()>) -> Result
     models.extend(attention_models().into_iter().filter(narrow));
     models.extend(router_models().into_iter().chain(latent_models()));
     models.extend(slice_models().into_iter().chain(fine_models()));
+    models.extend(dense_block_models().take(1));
     for model in &models {
         export(lean(model)?)?;
     }

@@ -83,8 +83,10 @@ impl LinkSize {
         let scores = indexed::score_count(model, rows.start, rows.len());
         let costly_scores = scores.min(max_costly_scores);
         let inner = model.layers.iter().map(|layer| {
-            let active = layer.features().experts.map_or(1, |experts| experts.active);
+            let features = layer.features();
+            let active = features.experts.map_or(1, |experts| experts.active);
             u64::from(active) * u64::from(model.inner_width(layer))
+                + u64::from(features.dense_channels())
         });
         let head_dim = u64::from(model.head_dim);
         let channels =

@@ -6,7 +6,9 @@
 
 use crate::biases::{join_digits, matrix_of_digits};
 use crate::weights::Matrix;
-use obelysk_protocol::circuit::descriptor::{Bias, FeatureMatrix, Int16Model, PostNorm, QkNorm};
+use obelysk_protocol::circuit::descriptor::{
+    Bias, DenseBlock, FeatureMatrix, Int16Model, PostNorm, QkNorm,
+};
 use std::ops::Range;
 
 /// The gain matrices of the queries and the keys.
@@ -16,8 +18,9 @@ pub const POST: [FeatureMatrix; 2] = [FeatureMatrix::OGain, FeatureMatrix::DownG
 
 /// Returns whether a matrix of this name holds gains.
 pub(crate) fn is_gain_matrix(name: &str) -> bool {
+    let kinds = [QK, POST, DenseBlock::GAINS];
     // The taps of a convolution are laid out like gains with only a low limb.
-    let mut kinds = QK.iter().chain(&POST).chain(&[FeatureMatrix::DeltaTaps]);
+    let mut kinds = kinds.iter().flatten().chain(&[FeatureMatrix::DeltaTaps]);
     kinds.any(|kind| kind.name() == name)
 }
 
@@ -53,7 +56,7 @@ pub const fn limbs(gain: i32) -> [i32; 2] {
 }
 
 /// Encodes one gain per channel, each within [`range`]. `kind` is one of [`QK`], whose channels are
-/// in proof order, or of [`POST`].
+/// in proof order, or the gains of a branch's norm, such as [`POST`].
 #[must_use]
 pub fn matrix(model: &Int16Model, kind: FeatureMatrix, gains: &[i32]) -> Matrix {
     let digits = |&gain: &i32| {

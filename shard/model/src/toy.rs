@@ -11,6 +11,8 @@ mod hybrid;
 mod int16;
 
 pub use decoder::{DecoderToy, decoder, decoder_mut, decoder_of};
+#[doc(hidden)]
+pub use features::dense_block_features;
 pub use features::{
     SLICES, all_features, clip_activation, int16_with_features, latent_features, slices,
 };

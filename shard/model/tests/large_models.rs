@@ -27,6 +27,13 @@ fn published_dimensions_pass_validation() {
         "num_attention_heads": 32, "num_key_value_heads": 16, "num_global_key_value_heads": 4,
         "attention_k_eq_v": true, "hidden_size_per_layer_input": 0,
     });
+    let gemma4_26b = json!({
+        "hidden_size": 2816, "intermediate_size": 2112, "num_hidden_layers": 30,
+        "num_attention_heads": 16, "num_key_value_heads": 8, "num_global_key_value_heads": 2,
+        "attention_k_eq_v": true, "hidden_size_per_layer_input": 0, "enable_moe_block": true,
+        "num_experts": 128, "top_k_experts": 8, "moe_intermediate_size": 704,
+        "sliding_window": 1024, "final_logit_softcapping": 30.0, "max_position_embeddings": 262_144,
+    });
     let deepseek = json!({ "max_position_embeddings": 163_840 });
     let folder = write_model(Variant::Granite);
     let folder = folder.path();
@@ -38,6 +45,7 @@ fn published_dimensions_pass_validation() {
         ("mixtral", json!({}), 96, 46),
         ("qwen3_moe", qwen3_235b, 376, 235),
         ("gemma4_text", gemma4_31b, 60, 39),
+        ("gemma4_text", gemma4_26b, 30, 26),
         ("deepseek_v3", deepseek, 586, 683),
     ] {
         settings["model_type"] = model_type.into();

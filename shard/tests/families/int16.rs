@@ -88,6 +88,11 @@ fn gemma4_and_deepseek_are_proved() {
 }
 
 #[test]
+fn gemma4_with_experts_is_proved() {
+    prove_variant(Variant::Gemma4Moe);
+}
+
+#[test]
 fn layer_scalars_cost_no_precision_however_small_their_product() {
     let folder = tempfile::tempdir().unwrap();
     // The product of these layers' scalars is about 2^-28.
@@ -106,7 +111,10 @@ fn prove_variant(variant: Variant) {
     let folder = tempfile::tempdir().unwrap();
     variant.write(folder.path(), 1, &variant.options()).unwrap();
     let imported = import_model(folder.path()).unwrap();
-    if matches!(variant, Variant::GptOss | Variant::DeepSeekV3) {
+    if matches!(
+        variant,
+        Variant::GptOss | Variant::DeepSeekV3 | Variant::Gemma4Moe
+    ) {
         assert_cannot_be_hidden(&imported);
     } else {
         quantise_faithfully(&name, &imported, true);

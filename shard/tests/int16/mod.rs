@@ -7,6 +7,7 @@ mod end_to_end;
 mod feature_layer;
 mod features;
 mod forged_delta;
+mod forged_dense_block;
 mod forged_features;
 mod forged_fine;
 mod forged_lean;

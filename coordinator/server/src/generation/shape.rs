@@ -233,6 +233,7 @@ fn segment_bytes(model: &Int16Model) -> Vec<u64> {
         let feed_forward = gate * (1 + u64::from(layer.gated.is_some())) + down;
         u64::from(layer.has_attention()) * matrix_bytes(attention_rows)
             + u64::from(layer.has_feed_forward()) * feed_forward
+            + matrix_bytes(3 * u64::from(layer.features().dense_channels()))
     });
     let position_rows = if model.learned_positions {
         model.position_inputs()

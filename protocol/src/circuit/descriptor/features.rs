@@ -2,7 +2,7 @@
 //! families add to a Llama layer. `docs/specification/layer-features.md` defines their integer
 //! semantics.
 
-use super::{Bias, DeltaRule, Int16Layer, Int16Model, Latents, SigmoidRouting, Slice};
+use super::{Bias, DeltaRule, DenseBlock, Int16Layer, Int16Model, Latents, SigmoidRouting, Slice};
 
 /// The optional steps of a layer. The default has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,10 +45,14 @@ pub struct LayerFeatures {
     /// Whether attention's weights sum to 2^20 in place of 2^15. A long text has many keys whose
     /// weights would otherwise round to zero.
     pub fine_attention: bool,
+    /// A dense block beside the experts. It needs post-norms.
+    #[doc(hidden)]
+    pub dense_block: Option<DenseBlock>,
     /// The gated delta rule. A layer has it exactly if it is a [`Slice::Delta`].
     #[doc(hidden)]
     pub delta_rule: Option<DeltaRule>,
     /// Whether an attention slice multiplies its mix by the activation of a further projection.
+    #[doc(hidden)]
     pub output_gate: bool,
 }
 
@@ -216,15 +220,35 @@ pub enum FeatureMatrix {
     UpBias,
     /// The projection to the [`Latents`].
     Latent,
+    /// The gate projection of the dense block beside the experts.
+    #[doc(hidden)]
+    DenseGate,
+    /// Its up projection.
+    #[doc(hidden)]
+    DenseUp,
+    /// Its down projection.
+    #[doc(hidden)]
+    DenseDown,
+    /// Gains of the norm after that block.
+    #[doc(hidden)]
+    DenseGain,
+    /// Gains of the norm after the experts beside it.
+    #[doc(hidden)]
+    ExpertsGain,
     /// A delta slice's projection to its queries, keys and values.
+    #[doc(hidden)]
     DeltaQkv,
     /// Its projection to each head's decay and strength.
+    #[doc(hidden)]
     DeltaGates,
     /// The taps of its convolution, laid out like gains.
+    #[doc(hidden)]
     DeltaTaps,
     /// Its projection into the residual stream.
+    #[doc(hidden)]
     DeltaOutput,
     /// The projection that gates the output of attention or of the delta rule.
+    #[doc(hidden)]
     OutputGate,
 }
 
@@ -241,6 +265,11 @@ impl FeatureMatrix {
             "gate.offset",
             "up.offset",
             "latent",
+            "dense.gate",
+            "dense.up",
+            "dense.down",
+            "dense.gain",
+            "experts.gain",
             "delta.qkv",
             "delta.gates",
             "delta.taps",
@@ -257,7 +286,7 @@ impl FeatureMatrix {
             Self::QGain => Some(Bias::Q),
             Self::KGain => Some(Bias::K),
             Self::OGain => Some(Bias::O),
-            Self::DownGain => Some(Bias::Down),
+            Self::DownGain | Self::DenseGain | Self::ExpertsGain => Some(Bias::Down),
             _ => None,
         }
     }

@@ -10,6 +10,7 @@ mod adapters;
 mod bias;
 mod decoder;
 mod delta;
+mod dense_block;
 mod encoder;
 mod features;
 mod heads;
@@ -28,6 +29,8 @@ pub use decoder::{
 };
 #[doc(hidden)]
 pub use delta::{DeltaHead, DeltaRule, WrappedScale};
+#[doc(hidden)]
+pub use dense_block::DenseBlock;
 pub use encoder::{
     EmbedSpec, Encoder, LayerSpec, OutputSpec, Residual, SECOND_TYPE_OFFSET, TypedToken,
 };

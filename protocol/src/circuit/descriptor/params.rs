@@ -95,12 +95,18 @@ impl LayerParams<'_> {
             })
         };
         let has_biases = features.experts.is_some_and(|experts| experts.has_biases);
+        let dense = features.dense_channels() as usize;
+        let has_dense_block = features.dense_block.is_some();
         let with_shape = |matrix: FeatureMatrix| {
             let (inputs, outputs) = match matrix.projection() {
                 Some(projection) => model.bias_sides(projection),
                 None if matrix == FeatureMatrix::Latent => {
                     (model.width as usize, self.attention_inputs(model))
                 }
+                None if matches!(matrix, FeatureMatrix::DenseGate | FeatureMatrix::DenseUp) => {
+                    (model.width as usize, dense)
+                }
+                None if matrix == FeatureMatrix::DenseDown => (dense, model.width as usize),
                 None if matrix == FeatureMatrix::Router => {
                     (model.width as usize, expert_side(model.tile_n_log))
                 }
@@ -120,6 +126,11 @@ impl LayerParams<'_> {
             (FeatureMatrix::GateBias, has_biases),
             (FeatureMatrix::UpBias, has_biases),
             (FeatureMatrix::Latent, features.latents.is_some()),
+            (FeatureMatrix::DenseGate, has_dense_block),
+            (FeatureMatrix::DenseUp, has_dense_block),
+            (FeatureMatrix::DenseDown, has_dense_block),
+            (FeatureMatrix::DenseGain, has_dense_block),
+            (FeatureMatrix::ExpertsGain, has_dense_block),
         ]
         .into_iter()
         .filter(|&(_, is_present)| is_present)

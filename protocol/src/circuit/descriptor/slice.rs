@@ -20,6 +20,7 @@ pub enum Slice {
         shares_norm: bool,
     },
     /// The gated delta rule alone: a recurrent state in place of attention.
+    #[doc(hidden)]
     Delta,
 }
 

@@ -2,8 +2,8 @@
 //! tag and then its fields. A 64-bit field takes two words, the low one first.
 
 use crate::circuit::descriptor::{
-    DeltaHead, DeltaRule, Experts, Latents, LayerFeatures, PostNorm, QkNorm, SigmoidRouting, Slice,
-    SoftCap, WrappedScale,
+    DeltaHead, DeltaRule, DenseBlock, Experts, Latents, LayerFeatures, PostNorm, QkNorm,
+    ResidualProjection, SigmoidRouting, Slice, SoftCap, WrappedScale,
 };
 
 const STREAM_SHIFT_TAG: u32 = 1;
@@ -27,6 +27,7 @@ const VALUE_NORM_TAG: u32 = 18;
 const LATENTS_TAG: u32 = 19;
 const SIGMOID_ROUTING_TAG: u32 = 20;
 const FINE_ATTENTION_TAG: u32 = 21;
+const DENSE_BLOCK_TAG: u32 = 23;
 const DELTA_SLICE_TAG: u32 = 25;
 const OUTPUT_GATE_TAG: u32 = 26;
 
@@ -67,6 +68,24 @@ impl Words<'_> {
 
     fn post_norm(&mut self) -> Option<PostNorm> {
         Some(PostNorm::new(self.long()?, self.byte()?))
+    }
+
+    fn dense_block(&mut self) -> Option<DenseBlock> {
+        let inner = self.word()?;
+        let product_shift = self.byte()?;
+        let down = ResidualProjection {
+            low: self.byte()?,
+            shift: self.byte()?,
+            bias: Vec::new(),
+        };
+        let eps = [self.long()?, self.long()?];
+        Some(DenseBlock::new(
+            inner,
+            product_shift,
+            &down,
+            eps,
+            self.byte()?,
+        ))
     }
 
     fn wrapped_scale(&mut self) -> Option<WrappedScale> {
@@ -211,6 +230,13 @@ impl LayerFeatures {
             words.extend(routing.bias.iter().map(|bias| bias.cast_unsigned()));
         }
         words.extend(self.fine_attention.then_some(FINE_ATTENTION_TAG));
+        if let Some(block) = &self.dense_block {
+            words.extend([DENSE_BLOCK_TAG, block.inner]);
+            words
+                .extend([block.product_shift, block.down().low, block.down().shift].map(u32::from));
+            words.extend(block.eps.into_iter().flat_map(halves));
+            words.push(block.sum().shift.into());
+        }
         if let Some(rule) = &self.delta_rule {
             push_delta_rule(&mut words, rule);
         }
@@ -283,6 +309,7 @@ impl LayerFeatures {
                     features.sigmoid_routing = Some(routing);
                 }
                 FINE_ATTENTION_TAG => features.fine_attention = true,
+                DENSE_BLOCK_TAG => features.dense_block = Some(words.dense_block()?),
                 DELTA_SLICE_TAG => {
                     features.slice = Some(Slice::Delta);
                     features.delta_rule = Some(words.delta_rule()?);

@@ -12,7 +12,8 @@ use super::super::shape::{Blocks, tiled};
 use super::projection::Projection;
 use super::rope::MAX_FREQUENCY_SETS;
 use super::{
-    MAX_BLOCKS, StreamBits, biases_are_valid, delta, latents, output_gate, residual, sigmoid,
+    MAX_BLOCKS, StreamBits, biases_are_valid, delta, dense_block, latents, output_gate, residual,
+    sigmoid,
 };
 use std::collections::BTreeSet;
 
@@ -60,6 +61,7 @@ pub(super) fn check(
     output_gate::check(model, layer)?;
     latents::check(model, features)?;
     sigmoid::check(model, features)?;
+    dense_block::check(model, features)?;
     features.experts.map_or(Ok(()), |experts| {
         check_experts(model, flags, layer, experts)
     })
@@ -96,6 +98,15 @@ fn check_vectors(model: &Int16Model, features: &LayerFeatures) -> Result<(), &'s
     }
 }
 
+/// Returns whether a feature's inner channels are whole tiles, in few enough blocks.
+pub(super) fn is_valid_inner_width(model: &Int16Model, inner: u32) -> bool {
+    let inner = inner as usize;
+    (1..=MAX_CHANNELS).contains(&inner)
+        && tiled(&[inner], model.tile_k_log)
+        && tiled(&[1 << Blocks::of(inner).log], model.tile_n_log)
+        && Blocks::of(inner).count <= MAX_BLOCKS
+}
+
 fn check_slice(
     model: &Int16Model,
     flags: DecoderFlags,
@@ -106,12 +117,7 @@ fn check_slice(
         Some(Slice::Attention) => features.experts.is_some(),
         Some(Slice::Delta) => features.experts.is_some() || has_attention_features(features),
         Some(Slice::FeedForward { inner, .. }) => {
-            let inner = inner as usize;
-            if !(1..=MAX_CHANNELS).contains(&inner)
-                || !tiled(&[inner], model.tile_k_log)
-                || !tiled(&[1 << Blocks::of(inner).log], model.tile_n_log)
-                || Blocks::of(inner).count > MAX_BLOCKS
-            {
+            if !is_valid_inner_width(model, inner) {
                 return Err(
                     "a slice's inner channels are not whole tiles, or need too many blocks",
                 );

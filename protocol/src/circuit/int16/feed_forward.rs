@@ -28,20 +28,32 @@ pub(super) fn build(
 ) -> Vec<BranchInput> {
     let width = context.model.width as usize;
     let blocks = Blocks::of(layer.inner_width(context.model) as usize);
-    let mut gate = if context.flags.hides(Bias::Gate) {
+    let gate = if context.flags.hides(Bias::Gate) {
         Projection::with_registered_bias(builder, context, width, Bias::Gate, &[])
     } else {
         Projection::new(builder, width, blocks, layer.gate_bias)
     };
+    let up = (layer.gated).map(|_| Projection::new(builder, width, blocks, &[]));
+    from_projections(builder, context, layer, gate, up, u)
+}
+
+/// Like [`build`], for gate and up projections that are already declared.
+pub(super) fn from_projections(
+    builder: &mut Builder,
+    context: &Context<'_>,
+    layer: &LayerParams<'_>,
+    mut gate: Projection,
+    up: Option<Projection>,
+    u: &[Factor],
+) -> Vec<BranchInput> {
+    let blocks = Blocks::of(layer.inner_width(context.model) as usize);
     let mut activation = activation_columns(layer);
     if context.form != LayerForm::Plain {
         // The activation's lookup admits the same values of the gate as its range check would.
         gate.omit_output_bounds();
         activation = builder.distinct(activation);
     }
-    let up = layer
-        .gated
-        .map(|shift| (shift, Projection::new(builder, width, blocks, &[])));
+    let up = layer.gated.zip(up);
     u.iter()
         .enumerate()
         .map(|(token_block, u)| {

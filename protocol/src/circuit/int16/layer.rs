@@ -9,6 +9,7 @@ use super::super::segment::Factor;
 use super::super::shape::Logical;
 use super::boundary::{self, Received};
 use super::branch::BranchOutput;
+use super::dense_block::DenseBranch;
 use super::features::DeclaredLayer;
 use super::projection::Projection;
 use super::residual::{self, BranchInput};
@@ -174,8 +175,15 @@ impl Layer<'_> {
         let post_norm = spec.features.post_norms.map(|norms| norms[1]);
         let gains = declared.matrix(FeatureMatrix::DownGain);
         let output = BranchOutput::new(builder, context, spec.down, matrix, post_norm, gains);
+        let dense = DenseBranch::new(builder, context, declared, claims);
         for (t, (x, v)) in x.iter().zip(&down_inputs).enumerate() {
-            let x = output.add(builder, context, "ffn", t, x, v);
+            let x = match dense.as_ref().zip(output.post_norm.as_ref()) {
+                Some((dense, post_norm)) => {
+                    let sum = dense.sum_with_experts(builder, context, t, &output, v);
+                    post_norm.add(builder, context, "ffn", t, x, &sum)
+                }
+                None => output.add(builder, context, "ffn", t, x, v),
+            };
             self.send(builder, t, &x);
         }
     }

@@ -11,6 +11,7 @@ mod boundary;
 mod branch;
 #[doc(hidden)]
 pub mod delta;
+mod dense_block;
 mod embed;
 mod experts;
 mod features;

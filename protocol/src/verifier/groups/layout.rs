@@ -256,12 +256,13 @@ fn copies_that_fit(model: &Int16Model, layer: &Int16Layer, row_log: u8, rows: Sp
         .features()
         .latents
         .map_or(0, |latents| latents.width() as u128);
-    let activations = rows * (width + latents + active * inner + heads * (head_dim + rows));
+    let dense = u128::from(layer.features().dense_channels());
+    let activations = rows * (width + latents + active * inner + dense + heads * (head_dim + rows));
     // An inherited key has a score with every row, and two cells for each channel of a key head.
     let activations =
         activations + inherited * (rows * heads + u128::from(model.kv_heads) * head_dim / 4);
     let padding = 1 << row_log.min(32);
-    let weights = width * (4 * heads * head_dim + 3 * stored * inner)
+    let weights = width * (4 * heads * head_dim + 3 * (stored * inner + dense))
         + latents * (width + 3 * heads * head_dim)
         + padding;
     // A channel of a delta slice's values takes about as many cells as four activations.

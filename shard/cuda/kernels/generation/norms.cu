@@ -60,8 +60,9 @@ extern "C" __global__ void normalise_latents(const u32* acc, u32 query_end, u32 
 }
 
 // Normalises a branch's output for one row in each block, and replaces the row's two columns of
-// `acc` by its products with the low and the high limb of the gains.
-extern "C" __global__ void normalise_branch(const u32* bias, u32 low_bits, u32 shift, u32 stream_log, u64 eps, const u32* reciprocals, const i32* gains, u32 keeps_fraction, u32 width, u32* acc, const Row* rows, u32 layer, u32* overflow) {
+// `acc` by its products with the low and the high limb of the gains. Unless `earlier` is null,
+// it has such products of another branch, which are added.
+extern "C" __global__ void normalise_branch(const u32* bias, u32 low_bits, u32 shift, u32 stream_log, u64 eps, const u32* reciprocals, const i32* gains, u32 keeps_fraction, u32 width, const u32* earlier, u32* acc, const Row* rows, u32 layer, u32* overflow) {
     const u32 LIMB = 1u << GAIN_LOW_LOG;
     u32 *low = acc + 2ull * blockIdx.x * width, *high = low + width, wrapped = 0;
     u64 squares = 0;
@@ -80,7 +81,8 @@ extern "C" __global__ void normalise_branch(const u32* bias, u32 low_bits, u32 s
         u32 scaled = (u32)scale_element((i32)low[c], mantissa), normed = (u32)(i32)(short)(scaled >> 14);
         u32 fraction = keeps_fraction ? (scaled >> (14 - GAIN_LOW_LOG)) % LIMB - LIMB / 2 : 0;
         u32 low_gain = (u32)gains[c] % LIMB, high_gain = (u32)(gains[c] >> GAIN_LOW_LOG);
-        low[c] = low_gain * normed + high_gain * fraction;
-        high[c] = high_gain * normed;
+        u64 at = 2ull * blockIdx.x * width + c;
+        low[c] = low_gain * normed + high_gain * fraction + (earlier ? earlier[at] : 0);
+        high[c] = high_gain * normed + (earlier ? earlier[at + width] : 0);
     }
 }

@@ -193,6 +193,9 @@ pub(super) fn operations(
             pass.attention(layer);
             pass.add_branch(layer);
         }
+        if let Some(dense) = layer.dense_block() {
+            pass.dense_block(&dense);
+        }
         if layer.has_feed_forward() {
             pass.feed_forward(layer);
             pass.add_branch(layer);
@@ -350,6 +353,17 @@ impl Pass<'_> {
         self.elementwise(rows * experts.active as usize * inner);
         self.multiply_experts(experts, down, 2);
         self.elementwise(2 * rows * self.width);
+    }
+
+    /// Adds the steps that a dense block brings to the experts beside it: itself, the norms of both
+    /// outputs, and the layer's norm again.
+    fn dense_block(&mut self, dense: &LayerParams<'_>) {
+        let rows = self.size.rows;
+        self.feed_forward(dense);
+        self.all_reduce(2 * rows * self.width);
+        for rate in [REDUCTION, NORM, REDUCTION] {
+            self.launch(rate, rows, self.width);
+        }
     }
 
     fn add_branch(&mut self, layer: &LayerParams<'_>) {

@@ -1,5 +1,7 @@
 //! Lays out and uploads one GPU's slice of a layer, with the weights of its features.
 
+mod dense_block;
+
 use super::layout::{Dimensions, Offsets};
 use super::resident::{Indices, Uploader};
 use super::slice::Slice;
@@ -13,6 +15,8 @@ use obelysk_protocol::circuit::descriptor::{
 use obelysk_protocol::circuit::int16::SigmoidTable;
 use std::ops::Range;
 
+pub(super) use dense_block::DenseBlockLayout;
+
 /// Bits that are rounded off the accumulator of a projection that follows a norm.
 const ACCUMULATOR_FRACTION_LOG: u32 = 15;
 
@@ -20,6 +24,7 @@ const ACCUMULATOR_FRACTION_LOG: u32 = 15;
 pub(super) struct LayerLayout {
     pub attention: Option<AttentionLayout>,
     pub feed_forward: Option<FeedForwardLayout>,
+    pub dense_block: Option<Box<DenseBlockLayout>>,
 }
 
 pub(super) struct AttentionLayout {
@@ -109,9 +114,12 @@ impl LayerLayout {
             activation: offsets.add::<i32>(spec.activation.len()),
             down: branch(offsets, inner, matrices),
         });
+        let dense_block = (feed_forward.as_ref())
+            .and_then(|experts| DenseBlockLayout::new(offsets, model, slice, spec, experts));
         Self {
             attention,
             feed_forward,
+            dense_block: dense_block.map(Box::new),
         }
     }
 }
@@ -133,6 +141,9 @@ impl LayerWeights<'_> {
         }
         if let Some(layout) = &layout.feed_forward {
             self.feed_forward(to, layout)?;
+        }
+        if let Some(layout) = &layout.dense_block {
+            self.dense_block(to, layout)?;
         }
         Ok(())
     }

@@ -4,6 +4,8 @@
 //! all-reduce sums them, and does nothing on a single GPU. The sums wrap at 32 bits, like those
 //! within a product, so every GPU gets exactly the stream that one GPU would compute.
 
+mod dense_block;
+
 use super::experts::Mixture;
 use super::gpu::{Address, Buffer, GenerationGpu, Grid, KernelArg, block_threads};
 use super::kernels::{
@@ -62,6 +64,15 @@ struct Addition<'a> {
     next_norm: &'a NormSpec,
     /// Receives the norm, which is skipped if this is null.
     digits: Address,
+}
+
+/// The arrays of a norm after a branch.
+#[derive(Clone, Copy)]
+struct BranchSums {
+    /// The branch's accumulators, which the norm's products with its gains replace.
+    own: Address,
+    /// The products of another branch's norm, which are added unless this is null.
+    earlier: Address,
 }
 
 impl Launcher<'_> {
@@ -240,16 +251,19 @@ impl Launcher<'_> {
             stream_shift = 0;
         }
         if let Some(feed_forward) = &layout.feed_forward {
-            self.feed_forward(layer, feed_forward, norm)?;
             let addition = Addition {
                 layout: &feed_forward.down,
-                spec: spec.down,
+                spec: spec.feed_forward_output(),
                 post_norm: post_norm(1),
                 stream,
                 stream_shift,
                 next_norm,
                 digits: next_digits,
             };
+            if let Some(dense) = &layout.dense_block {
+                return self.dense_block_and_experts(layer, dense, feed_forward, norm, &addition);
+            }
+            self.feed_forward(layer, feed_forward, norm)?;
             self.add_branch(layer, &addition)?;
         }
         Ok(())
@@ -601,31 +615,57 @@ impl Launcher<'_> {
     fn add_branch(&self, layer: &Layer<'_>, addition: &Addition<'_>) -> Result<(), DeviceError> {
         self.gpu
             .all_reduce(self.branch_sums(), self.branch_sum_count())?;
-        let bias = layer.weights.at(addition.layout.projection.bias);
-        let Some((norm, gains)) = addition.post_norm.zip(addition.layout.gains) else {
+        self.add_summed_branch(layer, addition)
+    }
+
+    /// Like [`Self::add_branch`], for accumulators that are already summed over the GPUs.
+    fn add_summed_branch(
+        &self,
+        layer: &Layer<'_>,
+        addition: &Addition<'_>,
+    ) -> Result<(), DeviceError> {
+        let Some(norm) = addition.post_norm else {
+            let bias = layer.weights.at(addition.layout.projection.bias);
             return self.add_and_normalise(layer, addition, bias);
         };
+        let sums = BranchSums {
+            own: self.branch_sums(),
+            earlier: Address::NULL,
+        };
+        self.normalise_branch(layer, addition.layout, addition.spec, norm, sums)?;
+        let spec = &norm.addition();
+        self.add_and_normalise(layer, &Addition { spec, ..*addition }, Address::NULL)
+    }
+
+    /// Applies the norm after a branch, whose `layout` has its gains.
+    fn normalise_branch(
+        &self,
+        layer: &Layer<'_>,
+        layout: &BranchLayout,
+        spec: &ResidualProjection,
+        norm: PostNorm,
+        sums: BranchSums,
+    ) -> Result<(), DeviceError> {
         self.launch(
             "normalise_branch",
             Grid::for_reductions(self.workspace.row_count, self.size.width),
             &[
-                &bias,
-                &addition.spec.low,
-                &addition.spec.shift,
+                &layer.weights.at(layout.projection.bias),
+                &spec.low,
+                &spec.shift,
                 &self.model.stream_log,
                 &norm.eps,
                 &self.table_buffer.at(self.tables.reciprocals),
-                &layer.weights.at(gains),
+                &layer.weights.at_or_null(layout.gains),
                 &u8::from(norm.keeps_fraction),
                 &self.size.width,
-                &self.branch_sums(),
+                &sums.earlier,
+                &sums.own,
                 &self.at(self.workspace.inputs.rows),
                 &layer.index,
                 &self.overflow(Overflow::Branch),
             ],
-        )?;
-        let spec = &norm.addition();
-        self.add_and_normalise(layer, &Addition { spec, ..*addition }, Address::NULL)
+        )
     }
 
     fn add_and_normalise(

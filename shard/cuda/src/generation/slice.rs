@@ -148,6 +148,7 @@ impl WeightCounts {
                 let experts = spec.features.experts.map_or(1, |e| u64::from(e.count));
                 let matrices = experts * (2 + u64::from(spec.gated.is_some()));
                 counts.feed_forward += matrices * width * u64::from(spec.inner_width(model));
+                counts.feed_forward += 3 * width * u64::from(spec.features.dense_channels());
             }
         }
         counts

@@ -48,7 +48,8 @@ impl RowSizes {
             most.digits = most.digits.max(stride(latents.width()));
             most.accumulators = most.accumulators.max(latents.width());
         }
-        for layer in layers.iter().filter(|layer| layer.has_feed_forward()) {
+        let dense_blocks: Vec<_> = layers.iter().filter_map(LayerParams::dense_block).collect();
+        for layer in (layers.iter().chain(&dense_blocks)).filter(|layer| layer.has_feed_forward()) {
             let inner = slice.channels(layer.inner_width(model) as usize).len();
             let experts = layer.features.experts;
             let routes = experts.map_or(0, |experts| experts.active as usize);
@@ -90,6 +91,8 @@ pub(super) struct Workspace<'a> {
     pub mix: usize,
     /// The part of it that lies below its unit. It is empty without fine attention.
     pub low_mix: usize,
+    /// The output of a dense block beside experts. It is empty without such a block.
+    pub dense_sums: usize,
     pub routing: Routing,
     /// This array comes last, because its size is not part of the pass's shape.
     pub scores: usize,
@@ -117,6 +120,7 @@ impl<'a> Workspace<'a> {
         let accumulators = (rows * row_sizes.accumulators).max(shape.requests * size.tokens);
         let query_values = rows * size.query_heads * size.padded_dim;
         let is_fine = inputs.layers.iter().any(|it| it.features.fine_attention);
+        let has_dense_block = (inputs.layers.iter()).any(|it| it.features.dense_block.is_some());
         let mut offsets = Offsets {
             bytes: inputs.bytes,
         };
@@ -130,6 +134,7 @@ impl<'a> Workspace<'a> {
             queries: offsets.add::<i16>(query_values),
             mix: offsets.add::<i32>(query_values),
             low_mix: offsets.add::<i32>(if is_fine { query_values } else { 0 }),
+            dense_sums: offsets.add::<i32>(usize::from(has_dense_block) * 2 * rows * size.width),
             routing: Routing {
                 counts: inputs.expert_counts,
                 routes: offsets.add::<[u32; 2]>(rows * row_sizes.routes),

@@ -206,6 +206,17 @@ fn latents_and_sigmoid_routing_match_the_cpu() {
     );
 }
 
+#[test]
+fn dense_block_beside_experts_matches_the_cpu() {
+    let Some(host) = host() else { return };
+    let shape = Int16Toy {
+        width: 24,
+        ..Int16Toy::default()
+    };
+    let model = model_with(shape, &[toy::dense_block_features()]);
+    assert_layers_match(&CudaBackend::new(host), &model, &[(3, 2)]);
+}
+
 /// Checks slices, with sinks and every kind of experts, and a router whose logits are all equal,
 /// before a clipped activation.
 pub fn slices<D: Device>(backend: &CudaBackend<D>) {

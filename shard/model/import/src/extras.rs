@@ -48,6 +48,9 @@ pub struct Extras {
     pub has_layer_scalars: bool,
     /// Factor on the outputs of the routed experts.
     pub expert_scale: f64,
+    /// The inner width of a dense block beside each layer's experts. Needs post-norms.
+    #[doc(hidden)]
+    pub dense_block: Option<usize>,
 }
 
 impl Default for Extras {
@@ -67,6 +70,7 @@ impl Default for Extras {
             has_value_norm: false,
             has_layer_scalars: false,
             expert_scale: 1.0,
+            dense_block: None,
         }
     }
 }
@@ -77,6 +81,19 @@ impl DecoderSpec {
     #[must_use]
     pub fn experts(&self) -> Option<ExpertConfig> {
         self.extras.experts
+    }
+
+    /// Returns the configuration of a model that has only the dense block, without the experts
+    /// beside it. A model without such a block stays as it is.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn dense_block_config(&self) -> Self {
+        let mut config = self.clone();
+        if let Some(inner) = config.extras.dense_block.take() {
+            config.ffn = inner;
+            config.extras.experts = None;
+        }
+        config
     }
 
     /// Returns whether each head's softmax has an attention sink: a learned logit without a value.

@@ -205,7 +205,9 @@ impl DecoderSpec {
         let rows = match (block, self.experts()) {
             (Block::Attention, _) => return self.attention_weights(),
             // Each expert also has a row in the router.
-            (Block::Experts, Some(experts)) => experts.count as u64 * (dense + 1),
+            (Block::Experts, Some(experts)) => {
+                experts.count as u64 * (dense + 1) + 3 * self.extras.dense_block.unwrap_or(0) as u64
+            }
             _ => dense,
         };
         rows.saturating_mul(self.width as u64)

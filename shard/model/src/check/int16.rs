@@ -20,7 +20,7 @@ use crate::wide;
 use gains::{checked_gains, max_normed_score};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{
-    Bias, Int16Model, LayerParams, NormSpec, ResidualProjection,
+    Bias, DenseBlock, Int16Model, LayerParams, NormSpec, ResidualProjection,
 };
 use obelysk_protocol::circuit::encode::{MAX_CHANNELS, MAX_LAYERS, MAX_NAME, MAX_VOCAB};
 use obelysk_protocol::circuit::int16::{
@@ -260,6 +260,14 @@ fn check_layer(
     }
     for (norm, kind) in features.post_norms.iter().flatten().zip(POST) {
         checked_gains(descriptor, at, layer_matrices, kind, norm.eps)?;
+    }
+    if let Some((block, dense)) = features.dense_block.as_ref().zip(layer.dense_block()) {
+        for (kind, eps) in DenseBlock::GAINS.into_iter().zip(block.eps) {
+            checked_gains(descriptor, at, layer_matrices, kind, eps)?;
+        }
+        let matrices = layer_matrices.dense_block();
+        let at = format!("{at} dense");
+        check_layer(descriptor, &dense, &matrices, hidden_biases, &at)?;
     }
     if let Some(spec) = features.experts {
         return experts::check_experts(descriptor, at, layer, spec, layer_matrices);

@@ -6,6 +6,7 @@
 //! name, shape and dtype, and rejects unused tensors. Values are read layer by layer, so only one
 //! layer is in memory at a time.
 
+mod dense_block;
 mod feed_forward;
 mod feed_forward_layout;
 mod heads;
@@ -14,11 +15,13 @@ mod layer_scalars;
 mod layout;
 
 use crate::import::{ByteRange, DecoderSpec, ImportError, ImportedModel, ModelConfig, TensorStore};
+use dense_block::DenseBlockTensors;
 use feed_forward_layout::FeedForwardTensors;
 use layer_scalars::StreamScaling;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+pub(crate) use dense_block::FloatDenseBlock;
 pub use layout::{DecoderLayerTensors, TensorRef};
 
 #[doc(hidden)]
@@ -81,6 +84,7 @@ pub struct FloatLayer {
     /// With sigmoid routing, each expert's bias in the ranking.
     pub choice_bias: Vec<f32>,
     pub(crate) stream: StreamScaling,
+    pub(crate) dense_block: Option<Box<FloatDenseBlock>>,
 }
 
 impl FloatLayer {
@@ -276,6 +280,7 @@ impl FloatDecoder {
             weights.post_ffn_norm = self.read_optional_gain(&layer.post_ffn_norm)?;
             let tensors = FeedForwardTensors::locate(config, &part, layer);
             self.read_feed_forward(&part, &tensors, &mut weights)?;
+            self.read_dense_block(i, &mut weights)?;
         }
         if let Some(sinks) = self.read_optional(&layout::sinks(config, i))? {
             weights.gate_bias.get_or_insert_default().extend(sinks);
@@ -316,6 +321,8 @@ impl FloatDecoder {
         if let Some(part) = self.config.feed_forward_part(l) {
             parts.extend(layer.feed_forward_vectors().cloned());
             parts.extend(FeedForwardTensors::locate(&self.config, &part, layer).into_tensors());
+            let dense = DenseBlockTensors::locate(&self.config, l);
+            parts.extend(dense.into_iter().flat_map(DenseBlockTensors::into_tensors));
         }
         parts
     }

@@ -5,6 +5,8 @@
 //! many inputs can read a layer once and pass each input through [`layer`]. Empty input, ids
 //! outside the vocabulary and more tokens than positions are rejected.
 
+mod dense_block;
+
 use super::attention::causal_attention;
 use super::decoder::{FloatDecoder, FloatLayer};
 use super::experts::{self, Routed};
@@ -17,6 +19,8 @@ use crate::vector::exp_in_place;
 use obelysk_parallel::prelude::*;
 use std::f64::consts::FRAC_2_PI;
 
+pub(crate) use dense_block::BlockValues;
+
 /// Layer number that observers receive for the stages after the last layer.
 pub const FINAL: usize = usize::MAX;
 /// Number of head weights held in memory at once: 64 MiB, regardless of the vocabulary size.
@@ -28,7 +32,8 @@ const ACTIVATION_BLOCK: usize = 512;
 /// where `d` is the hidden width. Values are laid out as `channels x tokens`, token fastest.
 ///
 /// In a mixture of experts, the stages of `ffn` channels have that many for each active expert, as
-/// in [`Routed`].
+/// in [`Routed`]. A dense block beside the experts then reports those stages again, and
+/// [`Stage::Down`] is the sum of both normalised outputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
     /// Scaled embedding rows, plus learned position embeddings if the model has them; `d`, reported
@@ -496,6 +501,9 @@ fn feed_forward_block(
         let inner = down_input(config, weights, normed, tokens, observe);
         PackedMatrix::new(&inner, tokens).apply_weights(&weights.down, weights.down_bias.as_deref())
     };
+    if let Some(block) = &weights.dense_block {
+        out = BlockValues::new(config, block, normed, out, observe).sum;
+    }
     observe(Stage::Down, &out);
     if let Some(gain) = &weights.post_ffn_norm {
         out = norm(config, config.norm_eps, &out, gain, None, tokens);

@@ -88,7 +88,10 @@ pub(crate) fn step_memory_bytes(
     let active_channels = int16::distinct_layers(config)
         .filter(|&index| config.has_feed_forward(index))
         .map(|index| config.layer_config(index))
-        .map(|layer| layer.ffn * layer.experts().map_or(1, |experts| experts.active));
+        .map(|layer| {
+            let slots = layer.experts().map_or(1, |experts| experts.active);
+            slots * layer.ffn + layer.extras.dense_block.unwrap_or(0)
+        });
     let [width, ffn, vocab, chunk_tokens] = [
         max_state_width(config),
         active_channels.fold(0, usize::max),

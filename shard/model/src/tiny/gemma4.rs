@@ -1,9 +1,14 @@
-//! Turns a tiny Gemma 2 into a dense Gemma 4. Its last layer has full attention, with one KV head
-//! of twice the width whose keys are its values.
+//! Turns a tiny Gemma 2 into a Gemma 4, dense or with experts. Its last layer has full attention,
+//! with one KV head of twice the width whose keys are its values.
 
 use super::{Options, Tensors, uniform, unit_gain_spread};
 use crate::toy::Prng;
 use serde_json::{Value, json};
+
+/// Number of experts, of which a token uses two.
+const EXPERTS: usize = 5;
+/// Number of inner channels of an expert.
+const EXPERT_CHANNELS: usize = 16;
 
 pub(super) fn adapt_config(config: &mut Value, options: &Options) {
     config["hidden_size_per_layer_input"] = json!(0);
@@ -50,5 +55,48 @@ pub(super) fn adapt_layer(l: usize, options: &Options, rng: &mut Prng, tensors: 
             );
         }
         tensors.remove(&format!("{prefix}self_attn.v_proj.weight"));
+    }
+}
+
+pub(super) fn adapt_config_with_experts(config: &mut Value, options: &Options) {
+    adapt_config(config, options);
+    config["enable_moe_block"] = json!(true);
+    config["num_experts"] = json!(EXPERTS);
+    config["top_k_experts"] = json!(2);
+    config["moe_intermediate_size"] = json!(EXPERT_CHANNELS);
+}
+
+pub(super) fn adapt_layer_with_experts(
+    l: usize,
+    options: &Options,
+    rng: &mut Prng,
+    tensors: &mut Tensors,
+) {
+    adapt_layer(l, options, rng, tensors);
+    let mut add = |name: &str, shape: &[usize], centre: f32, spread: f32| {
+        let values = uniform(rng, shape, centre, spread);
+        tensors.insert(format!("model.layers.{l}.{name}"), (shape.to_vec(), values));
+    };
+    let width = options.width;
+    for name in [
+        "pre_feedforward_layernorm_2.weight",
+        "post_feedforward_layernorm_1.weight",
+        "post_feedforward_layernorm_2.weight",
+        "router.scale",
+    ] {
+        add(name, &[width], 1.0, 0.25);
+    }
+    add("router.per_expert_scale", &[EXPERTS], 1.0, 0.5);
+    add("router.proj.weight", &[EXPERTS, width], 0.0, 2.0);
+    for (name, [outputs, inputs]) in [
+        ("experts.gate_up_proj", [2 * EXPERT_CHANNELS, width]),
+        ("experts.down_proj", [width, EXPERT_CHANNELS]),
+    ] {
+        add(
+            name,
+            &[EXPERTS, outputs, inputs],
+            0.0,
+            unit_gain_spread(inputs),
+        );
     }
 }

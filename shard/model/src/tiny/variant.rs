@@ -41,6 +41,9 @@ pub enum Variant {
     Gemma4,
     /// `DeepseekV3ForCausalLM`.
     DeepSeekV3,
+    /// `Gemma4ForCausalLM` with experts beside its dense blocks. [`Self::ALL`] lacks it.
+    #[doc(hidden)]
+    Gemma4Moe,
 }
 
 impl Variant {
@@ -84,7 +87,7 @@ impl Variant {
                 bias: true,
                 ..base
             },
-            Self::Gemma4 => Options {
+            Self::Gemma4 | Self::Gemma4Moe => Options {
                 head_dim: 16,
                 ..base
             },
@@ -117,7 +120,7 @@ impl Variant {
     fn base(self) -> Family {
         match self {
             Self::Qwen3Moe => Family::Qwen3,
-            Self::Gemma3 | Self::Gemma4 => Family::Gemma2,
+            Self::Gemma3 | Self::Gemma4 | Self::Gemma4Moe => Family::Gemma2,
             _ => Family::Mistral,
         }
     }
@@ -125,7 +128,12 @@ impl Variant {
     fn has_five_experts(self) -> bool {
         !matches!(
             self,
-            Self::Granite | Self::Gemma3 | Self::SmolLm3 | Self::Gemma4 | Self::DeepSeekV3
+            Self::Granite
+                | Self::Gemma3
+                | Self::SmolLm3
+                | Self::Gemma4
+                | Self::Gemma4Moe
+                | Self::DeepSeekV3
         )
     }
 
@@ -141,7 +149,7 @@ impl Variant {
             Self::SmolLm3 => ("SmolLM3", "smollm3"),
             Self::Llama4Scout | Self::Llama4Maverick => ("Llama4", "llama4_text"),
             Self::GptOss => ("GptOss", "gpt_oss"),
-            Self::Gemma4 => ("Gemma4", "gemma4_text"),
+            Self::Gemma4 | Self::Gemma4Moe => ("Gemma4", "gemma4_text"),
             Self::DeepSeekV3 => ("DeepseekV3", "deepseek_v3"),
         };
         config["architectures"] = json!([format!("{class}ForCausalLM")]);
@@ -187,6 +195,7 @@ impl Variant {
             }
             Self::GptOss => config["swiglu_limit"] = json!(2.0),
             Self::Gemma4 => gemma4::adapt_config(&mut config, options),
+            Self::Gemma4Moe => gemma4::adapt_config_with_experts(&mut config, options),
             Self::DeepSeekV3 => deepseek_v3::adapt_config(&mut config, options),
             Self::Mixtral | Self::Olmoe => {}
         }
@@ -286,6 +295,7 @@ impl Variant {
             }
             Self::Granite | Self::Gemma3 | Self::SmolLm3 | Self::GptOss => return,
             Self::Gemma4 => return gemma4::adapt_layer(l, options, rng, tensors),
+            Self::Gemma4Moe => return gemma4::adapt_layer_with_experts(l, options, rng, tensors),
             Self::DeepSeekV3 => return deepseek_v3::adapt_layer(l, options, rng, tensors),
         };
         matrix(&format!("{block}.gate"), &[EXPERTS, width]);

@@ -5,8 +5,8 @@ use super::int16::{Int16Toy, build, max_weight};
 use crate::gains;
 use crate::weights::{IntegerModel, Matrix, expert_bias_matrix, router_matrix, stacked_matrix};
 use obelysk_protocol::circuit::descriptor::{
-    Experts, FeatureMatrix, Int16Layer, Int16Model, Latents, LayerFeatures, PostNorm, QkNorm,
-    Sections, SigmoidRouting, Slice, SoftCap,
+    DenseBlock, Experts, FeatureMatrix, Int16Layer, Int16Model, Latents, LayerFeatures, PostNorm,
+    QkNorm, ResidualProjection, Sections, SigmoidRouting, Slice, SoftCap,
 };
 
 /// Number of layers that [`slices`] describes.
@@ -48,6 +48,23 @@ pub fn latent_features(toy: &Int16Toy) -> LayerFeatures {
     features.experts = Some(Experts::new(12, 3, true, 11));
     let bias = Prng::new(toy.seed).vector(12, 0, 1 << 16);
     features.sigmoid_routing = (!toy.hidden_weights).then(|| SigmoidRouting::new(4, 2, bias));
+    features
+}
+
+/// Returns three experts beside a dense block, with post-norms. No size or shift of the block
+/// equals that of a toy's experts. The toy must be gated, and its weights public.
+#[doc(hidden)]
+#[must_use]
+pub fn dense_block_features() -> LayerFeatures {
+    let down = ResidualProjection {
+        low: 9,
+        shift: 3,
+        bias: Vec::new(),
+    };
+    let mut features = LayerFeatures::default();
+    features.post_norms = Some([PostNorm::new(1 << 14, 4), PostNorm::new(1 << 30, 3)]);
+    features.experts = Some(Experts::new(3, 2, true, 11));
+    features.dense_block = Some(DenseBlock::new(40, 11, &down, [1 << 20, 1 << 25], 4));
     features
 }
 
@@ -114,7 +131,7 @@ pub(super) fn add_matrices(
     matrices: &mut Vec<Matrix>,
 ) {
     for (kind, _) in model.feature_matrices(layer) {
-        if kind.projection().is_some() {
+        if kind.projection().is_some() && !DenseBlock::GAINS.contains(&kind) {
             let max = if gains::QK.contains(&kind) {
                 MAX_QK_GAIN
             } else {
@@ -128,7 +145,36 @@ pub(super) fn add_matrices(
     if let Some(latents) = layer.features().latents {
         add_latents(rng, toy, latents, matrices);
     }
+    add_dense_block(rng, toy, model, layer, matrices);
     super::hybrid::add_matrices(rng, toy, model, layer, matrices);
+}
+
+/// Adds the matrices and gains of any dense block beside the experts.
+fn add_dense_block(
+    rng: &mut Prng,
+    toy: &Int16Toy,
+    model: &Int16Model,
+    layer: &Int16Layer,
+    matrices: &mut Vec<Matrix>,
+) {
+    for (kind, shape) in model.feature_matrices(layer) {
+        if DenseBlock::GAINS.contains(&kind) {
+            let values = rng.vector(toy.width as usize, -MAX_POST_GAIN, MAX_POST_GAIN);
+            matrices.push(gains::matrix(model, kind, &values));
+        } else if DenseBlock::MATRICES.contains(&kind) {
+            // The bound of a norm's reader is small enough for the down projection too.
+            let max = max_weight(toy, "gate");
+            let weights: Vec<i16> = (0..shape.inputs * shape.outputs)
+                .map(|_| rng.range(-max, max) as i16)
+                .collect();
+            matrices.push(Matrix::from_int16(
+                kind.name(),
+                shape.inputs,
+                shape.outputs,
+                &weights,
+            ));
+        }
+    }
 }
 
 /// Adds the projection to the latents, and lets `q`, `k` and `v` read them.

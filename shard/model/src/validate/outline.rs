@@ -8,10 +8,10 @@ use crate::preset::Preset;
 use crate::quantise::{QuantiseOptions, decoder, int16};
 use crate::tables::{gate_table, gelu, gelu_table, gelu_tanh, score_cap_table, silu};
 use obelysk_protocol::circuit::descriptor::{
-    Accumulated, Branch, BranchNorm, Decoder, DecoderLayer, Descriptor, EmbedSpec, Encoder,
-    Experts, Head, HeadNorm, Int16Head, Int16Layer, Int16Model, Latents, LayerFeatures, LayerSpec,
-    NormSpec, OutputSpec, PostNorm, QkNorm, Requant, Residual, ResidualProjection, Rotary, Rotated,
-    ScoreCap, SoftCap, Stop,
+    Accumulated, Branch, BranchNorm, Decoder, DecoderLayer, DenseBlock, Descriptor, EmbedSpec,
+    Encoder, Experts, Head, HeadNorm, Int16Head, Int16Layer, Int16Model, Latents, LayerFeatures,
+    LayerSpec, NormSpec, OutputSpec, PostNorm, QkNorm, Requant, Residual, ResidualProjection,
+    Rotary, Rotated, ScoreCap, SoftCap, Stop,
 };
 use obelysk_protocol::circuit::encode::MAX_LAYERS;
 use obelysk_protocol::circuit::rotary::rotation_bounds;
@@ -267,6 +267,14 @@ fn layer_features(config: &DecoderSpec, l: usize) -> LayerFeatures {
         .and_then(|experts| Some(experts.sigmoid_groups?.routing(vec![0; experts.count])));
     features.score_cap = config.score_cap.map(|_| SCORE_CAP);
     features.post_norms = config.post_norms.then_some([PostNorm::new(eps, 1); 2]);
+    features.dense_block = config.extras.dense_block.map(|inner| {
+        let down = ResidualProjection {
+            low: 10,
+            shift: 1,
+            bias: Vec::new(),
+        };
+        DenseBlock::new(inner as u32, 12, &down, [eps; 2], 1)
+    });
     features.experts = config.experts().map(|experts| {
         let mut outline = Experts::new(
             experts.count as u32,

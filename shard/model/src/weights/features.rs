@@ -1,9 +1,12 @@
 //! Locates and lays out the matrices of an int16 decoder's layer with features.
 
 use super::{Matrix, int16_slot, split_into_digits};
-use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, Int16Layer, Int16Model};
+use obelysk_protocol::circuit::descriptor::{
+    DenseBlock, Experts, FeatureMatrix, Int16Layer, Int16Model,
+};
 
 /// The matrices of a layer, packed or not, whose number has been checked.
+#[derive(Clone)]
 pub(crate) struct LayerMatrices<'a, M> {
     /// `q`, `k`, `v` and `o`, if the layer has attention.
     attention: &'a [M],
@@ -59,11 +62,26 @@ impl<'a, M> LayerMatrices<'a, M> {
 
     /// Returns the matrix of a feature, which the layer must have.
     pub fn feature(&self, kind: FeatureMatrix) -> &'a M {
-        &self.features[self
-            .kinds
+        &self.features[self.position(kind)]
+    }
+
+    /// Returns the dense block beside the experts, which the layer must have, as the matrices of a
+    /// feed-forward slice.
+    pub fn dense_block(&self) -> Self {
+        let first = self.position(FeatureMatrix::DenseGate);
+        Self {
+            attention: &[],
+            feed_forward: &self.features[first..][..DenseBlock::MATRICES.len()],
+            kinds: Vec::new(),
+            features: &[],
+        }
+    }
+
+    fn position(&self, kind: FeatureMatrix) -> usize {
+        self.kinds
             .iter()
             .take_while(|&&other| other != kind)
-            .count()]
+            .count()
     }
 }
 

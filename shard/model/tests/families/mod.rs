@@ -87,8 +87,8 @@ fn tiny_variants_run_only_their_active_experts_and_have_no_int8_form() {
 #[test]
 fn unsupported_settings_are_refused_with_their_cause() {
     use Variant::{
-        DeepSeekV3, Gemma3, Gemma4, GptOss, Granite, GraniteMoe, Llama4Maverick, Llama4Scout,
-        Mixtral, Olmoe, Qwen3Moe, SmolLm3,
+        DeepSeekV3, Gemma3, Gemma4, Gemma4Moe, GptOss, Granite, GraniteMoe, Llama4Maverick,
+        Llama4Scout, Mixtral, Olmoe, Qwen3Moe, SmolLm3,
     };
     for (variant, field, value, phrase) in [
         (GraniteMoe, "num_local_experts", json!(4), "4 experts"),
@@ -130,6 +130,12 @@ fn unsupported_settings_are_refused_with_their_cause() {
             json!({ "9": {} }),
             "per_layer_config",
         ),
+        (Gemma4Moe, "num_experts", json!(257), "2 to 256"),
+        (Gemma4Moe, "num_experts", json!(4), "routes to 5"),
+        (Gemma4Moe, "top_k_experts", json!(6), "per token"),
+        (Gemma4Moe, "top_k_experts", json!(null), "enable_moe_block"),
+        (Gemma4Moe, "intermediate_size", json!(8), "mlp.gate_proj"),
+        (Gemma4Moe, "enable_moe_block", json!(false), "experts."),
         (Granite, "mlp_bias", json!(true), "mlp_bias"),
         (Granite, "logits_scaling", json!(1e-99), "logits_scaling"),
         (Gemma3, "sliding_window", json!(null), "sliding_window"),
@@ -192,7 +198,7 @@ fn a_refusal_lists_everything_that_is_missing() {
     for (mut config, phrases) in [
         (
             json!({ "model_type": "gemma4", "text_config": gemma }),
-            ["embeddings per layer", "an earlier layer", "experts beside"],
+            ["embeddings per layer", "an earlier layer", "num_experts"],
         ),
         (kimi, ["3 unsupported settings", "2 to 256", "q_lora_rank"]),
         (

@@ -8,7 +8,7 @@ use super::{
 use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace, row_range};
 use obelysk_protocol::circuit::Pass;
 use obelysk_protocol::circuit::continued::Text;
-use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, LayerParams};
+use obelysk_protocol::circuit::descriptor::{DenseBlock, Int16Layer, Int16Model, LayerParams};
 use obelysk_protocol::circuit::short_block::ShortBlock;
 
 /// Fills the columns of `layer`, whose incoming hidden state is `state`.
@@ -46,7 +46,7 @@ pub(super) fn fill(
     let first = pass.rows().start;
     let x = row_range(x, all_rows.rows(), &(first..first + rows.rows()));
     let mut x = features::fill_shifted_stream(builder, rows, &x, features.stream_shift);
-    let mut additions = [spec.o.clone(), spec.down.clone()];
+    let mut additions = [spec.o.clone(), spec.feed_forward_output().clone()];
     if let Some((norms, traces)) = features.post_norms.zip(feature_trace.post_norms.as_ref()) {
         for (i, (branch, projection)) in [("attn", "o"), ("ffn", "down")].into_iter().enumerate() {
             let spec = std::mem::replace(&mut additions[i], norms[i].addition());
@@ -105,11 +105,34 @@ pub(super) fn fill(
             Some((experts, trace)) => experts::fill(builder, rows, spec, experts, trace),
             None => fill_feed_forward(builder, rows, spec, trace),
         }
+        fill_dense_block(builder, rows, spec, trace, feature_trace);
         fill_residual_add(builder, rows, "ffn", &additions[1], &x, &trace.ffn);
     }
     if !model.shares_norm(pass.layer + 1) {
         let eps = model.norm_before(pass.layer + 1).eps;
         norm::fill(builder, rows, "next_norm", &trace.ffn.x, &trace.norm, eps);
+    }
+}
+
+/// Fills any dense block beside the experts, and the norms of the two outputs.
+fn fill_dense_block(
+    builder: &mut ColumnBuilder<'_>,
+    rows: TraceRows,
+    layer: &LayerParams<'_>,
+    trace: &Int16LayerTrace,
+    feature_trace: &FeatureTrace,
+) {
+    let (Some(block), Some(spec), Some(norms)) = (
+        &layer.features.dense_block,
+        layer.dense_block(),
+        &feature_trace.block_norms,
+    ) else {
+        return;
+    };
+    fill_feed_forward(builder, rows, &spec, trace);
+    for (i, down) in [spec.down, layer.down].into_iter().enumerate() {
+        let name = DenseBlock::NAMES[i];
+        features::fill_post_norm(builder, rows, name, name, down, block.eps[i], &norms[i]);
     }
 }
 

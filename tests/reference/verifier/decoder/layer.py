@@ -6,6 +6,7 @@ from ..inputs.rows import Rows
 from ..inputs.segments import Segment
 from .attention import Attention
 from .boundary import receive, send, send_unchanged
+from .dense_block import BlockSum
 from .feed_forward import feed_forward
 from .norm import normalise
 from .residual import Branch, shift_stream
@@ -48,8 +49,13 @@ def add_layer(circuit: Circuit, rows: Rows, segment: Segment) -> None:
         else:
             inner = {t: feed_forward(circuit, layer, weights, claim, lean=rows.lean_gate) for t, (_, claim) in claimed.items()}
         down = Branch(circuit, layer, weights, "down")
-        for t in own:
-            send_on(t, down.add_to(stream[t], inner[t]))
+        if block := layer.features.dense_block:
+            both = BlockSum(circuit, layer, block, weights, {t: claim for t, (_, claim) in claimed.items()}, lean=rows.lean_gate)
+            for t in own:
+                send_on(t, down.add_norm_to(stream[t], both.of(t, inner[t])))
+        else:
+            for t in own:
+                send_on(t, down.add_to(stream[t], inner[t]))
     else:
         for t, x in add_attention().items():
             send_on(t, x)

@@ -23,6 +23,10 @@ class Split:
     high: Expression
 
 
+def zero_stream(circuit: Circuit) -> Stream:
+    return Stream([expression(0)] * circuit.model.stream_blocks.count, exactly(0))
+
+
 def shift_stream(circuit: Circuit, received: list[Column], shift: int) -> Stream:
     bits = circuit.model.stream_bits
     if shift == 0:
@@ -72,15 +76,26 @@ class Branch:
     def add_to(self, x: Stream, inputs: SplitInput) -> Limbs:
         if self.post_norm is None:
             return self._add_projection(x, inputs)
-        projected = self._add_projection(Stream([expression(0)] * len(x.blocks), exactly(0)), inputs)
-        norm = normalise(self.circuit, projected, self.post_norm.epsilon, keep_fraction=self.post_norm.keeps_fraction)
+        return self.add_norm_to(x, self.output(inputs))
+
+    def output(self, inputs: SplitInput) -> Limbs:
+        """Returns the projection alone, which a post-norm reads."""
+        return self._add_projection(zero_stream(self.circuit), inputs)
+
+    def add_norm_to(self, x: Stream, output: Limbs) -> Limbs:
+        assert self.post_norm
+        return add(self.circuit, x, self.norm_times_gains(output), 12, self.post_norm.shift)
+
+    def norm_times_gains(self, output: Limbs) -> list[Split]:
+        assert self.post_norm
+        norm = normalise(self.circuit, output, self.post_norm.epsilon, keep_fraction=self.post_norm.keeps_fraction)
         branch = []
         for i, gains in enumerate(self.gains):
             low = gains.low * norm.blocks[i]
             if self.post_norm.keeps_fraction:
                 low += gains.high * (norm.fractions[i] - 2**11)
             branch.append(Split(low, gains.high * norm.blocks[i]))
-        return add(self.circuit, x, branch, 12, self.post_norm.shift)
+        return branch
 
     def _add_projection(self, x: Stream, inputs: SplitInput) -> Limbs:
         branch = []

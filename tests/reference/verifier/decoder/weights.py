@@ -67,6 +67,12 @@ def layer_weights(circuit: Circuit, layer: Layer) -> LayerWeights:
             blocks[name] = circuit.matrix_blocks(1 << max(experts.log, model.tile_inputs_log), inner_blocks)
     if latents:
         blocks["latent"] = circuit.matrix_blocks(model.width, Blocks(latents.width >> latents.block_log, latents.block_log))
+    if dense := features.dense_block:
+        for name in ("dense gate", "dense up"):
+            blocks[name] = circuit.matrix_blocks(model.width, odd_blocks(dense.width))
+        blocks["dense down"] = circuit.matrix_blocks(dense.width, model.stream_blocks)
+        for name in dense.epsilons:
+            gains[name] = circuit.matrix(model.padded_inputs(2 * model.stream_blocks.count), 1 << model.stream_blocks.log)
     return LayerWeights(blocks, gains)
 
 

@@ -61,6 +61,16 @@ class Latents:
         return min(lg(channels & -channels) for channels in self.parts)
 
 
+@dataclass(frozen=True)
+class DenseBlock:
+    width: int  # F'
+    gated_shift: int  # s'
+    limb_bits: int  # a'
+    shift: int  # t'
+    epsilons: dict[str, int]  # for "dense" and "experts"
+    sum_shift: int  # t_S
+
+
 @dataclass
 class Features:
     tags: set[int] = field(default_factory=set)
@@ -83,6 +93,7 @@ class Features:
     latents: Latents | None = None
     sigmoid_routing: SigmoidRouting | None = None
     fine_attention: bool = False
+    dense_block: DenseBlock | None = None
 
 
 def read_features(reader: Reader) -> Features:
@@ -155,8 +166,21 @@ def read_feature(reader: Reader, tag: int, features: Features) -> None:
             )
         case 21:
             features.fine_attention = True
+        case 23:
+            features.dense_block = read_dense_block(reader)
         case _:
             raise reader.error(f"feature {tag} is unknown, or lacks its experts")
+
+
+def read_dense_block(reader: Reader) -> DenseBlock:
+    return DenseBlock(
+        reader.u32("dense width"),
+        reader.u32("dense gated shift", 255),
+        reader.u32("dense limb bits", 255),
+        reader.u32("dense shift", 255),
+        {name: reader.u64("epsilon") for name in ("dense", "experts")},
+        reader.u32("shift of the sum", 255),
+    )
 
 
 def read_frequencies(reader: Reader) -> tuple[int, ...]:

@@ -2,7 +2,7 @@
 
 from ..outcomes import require
 from ..primitives.integers import Array, lg
-from .features import Experts, Latents, SigmoidRouting
+from .features import DenseBlock, Experts, Latents, SigmoidRouting
 from .model import Layer, Model, odd_blocks
 from .registration import Registration
 
@@ -97,10 +97,22 @@ def check_features(model: Model, index: int) -> None:
         require(len(model.head_biases) == 0, "capped logits have biases")
     if features.latents:
         check_latents(model, features.latents)
+    if features.dense_block:
+        require({5, 6} <= features.tags, "a dense block beside experts lacks them, or post-norms")
+        check_dense_block(model, features.dense_block)
     if features.experts:
         check_experts(model, model.layers[index], features.experts)
     else:
         require(features.tags.isdisjoint({14, 20}), "a layer without experts has features of a router")
+
+
+def check_dense_block(model: Model, block: DenseBlock) -> None:
+    within("dense width", block.width, 1, 2**17)
+    check_inner_width(model, block.width)
+    within("dense gated shift", block.gated_shift, 1, 14)
+    within("dense limb bits", block.limb_bits, 5, 12)
+    for shift in (block.shift, block.sum_shift):
+        within("shift of a dense block", shift, 0, 28 - model.stream_bits)
 
 
 def check_latents(model: Model, latents: Latents) -> None:

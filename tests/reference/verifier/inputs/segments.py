@@ -71,8 +71,9 @@ def longest_span(model: Model, rows: int, inherited: int) -> int:
     for layer in model.layers:
         experts = layer.features.experts
         latents = layer.features.latents.width if layer.features.latents else 0
-        active_width = model.inner_width_of(layer) * (experts.slots if experts else 1)
-        stored_width = model.inner_width_of(layer) * (experts.count if experts else 1)
+        dense = layer.features.dense_block.width if layer.features.dense_block else 0
+        active_width = model.inner_width_of(layer) * (experts.slots if experts else 1) + dense
+        stored_width = model.inner_width_of(layer) * (experts.count if experts else 1) + dense
         attention_width = model.heads * model.head_width
         values = rows * (model.width + latents + active_width + model.heads * (model.head_width + rows))
         values += paged * (rows * model.heads + model.key_heads * model.head_width // 4)

@@ -2,7 +2,8 @@
 
 use super::{Dimensions, build_all_segments, cost, model_with_shape};
 use crate::circuit::descriptor::{
-    Descriptor, Experts, LayerFeatures, PostNorm, QkNorm, Sections, Slice, SoftCap,
+    DenseBlock, Descriptor, Experts, LayerFeatures, PostNorm, QkNorm, ResidualProjection, Sections,
+    Slice, SoftCap,
 };
 use crate::circuit::encode::{decode, encode};
 use crate::circuit::int16::{ScoreCapTable, dimensions, score_bound};
@@ -157,6 +158,59 @@ fn features_need_one_witness() {
     let mut model = descriptor.int16().unwrap().clone();
     model.hidden_weights = false;
     assert!(dimensions(&model).unwrap_err().contains("format 3"));
+}
+
+#[test]
+fn dense_block_is_encoded_and_checked() {
+    let with_block = |inner, [product_shift, low, shift, sum_shift]: [u8; 4]| {
+        let bias = Vec::new();
+        let down = ResidualProjection { low, shift, bias };
+        let eps = [1 << 20, 1 << 40];
+        LayerFeatures {
+            dense_block: Some(DenseBlock::new(inner, product_shift, &down, eps, sum_shift)),
+            ..all_features()
+        }
+    };
+    let check = |features: &LayerFeatures| {
+        let mut model = model(std::slice::from_ref(features))
+            .int16()
+            .unwrap()
+            .clone();
+        model.hidden_weights = false;
+        let mut descriptor = Descriptor::Language(model);
+        let sections = Sections::default().with_one_witness();
+        descriptor.set_sections(&sections).unwrap();
+        dimensions(descriptor.int16().unwrap())
+    };
+    let valid = with_block(2304, [12, 10, 1, 2]);
+    assert_eq!(check(&valid), Ok(()));
+    let words = valid.to_words();
+    assert!(words.ends_with(&[23, 2304, 12, 10, 1, 1 << 20, 0, 0, 1 << 8, 2]));
+    assert_eq!(LayerFeatures::from_words(&words).as_ref(), Some(&valid));
+    let hidden = model(std::slice::from_ref(&valid));
+    assert!(dimensions(hidden.int16().unwrap()).is_err());
+    for invalid in [
+        with_block(0, [12, 10, 1, 2]),
+        with_block(2303, [12, 10, 1, 2]),
+        with_block(65 << 8, [12, 10, 1, 2]),
+        with_block(u32::MAX, [12, 10, 1, 2]),
+        with_block(2304, [0, 10, 1, 2]),
+        with_block(2304, [15, 10, 1, 2]),
+        with_block(2304, [12, 4, 1, 2]),
+        with_block(2304, [12, 13, 1, 2]),
+        with_block(2304, [12, 10, 3, 2]),
+        with_block(2304, [12, 10, 1, 3]),
+        LayerFeatures {
+            experts: None,
+            ..valid.clone()
+        },
+        LayerFeatures {
+            post_norms: None,
+            ..valid
+        },
+    ] {
+        assert!(check(&invalid).is_err(), "{invalid:?}");
+    }
 }
 
 #[test]

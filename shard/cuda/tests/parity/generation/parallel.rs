@@ -115,6 +115,15 @@ fn plain_layers_match_the_cpu_on_2_3_and_8_gpus() {
 }
 
 #[test]
+fn dense_block_beside_experts_matches_the_cpu_on_1_and_3_gpus() {
+    let Some(host) = devices::host() else { return };
+    let host = host.with_thread_order(4);
+    let model = toy::int16_with_features(&five_heads(), &[toy::dense_block_features()]);
+    assert_slices_match(&linked(&host, 3, usize::MAX), &model, &[4], 2);
+    super::assert_pipeline_matches(&[super::features::unchecked(host)], &model, &[2, 4], 3);
+}
+
+#[test]
 fn every_feature_matches_the_cpu_on_2_3_and_8_gpus() {
     let Some(host) = devices::host() else { return };
     let host = host.with_thread_order(4);

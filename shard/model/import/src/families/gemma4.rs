@@ -1,12 +1,14 @@
-//! Dense Gemma 4: a norm of the values, a scalar on each layer's output, and other heads in the
-//! layers with full attention. All layers get the widest heads, and enough of them for both kinds.
+//! Gemma 4: a norm of the values, a scalar on each layer's output, and other heads in the layers
+//! with full attention. All layers get the widest heads, and enough of them for both kinds. With
+//! `enable_moe_block`, each layer has experts beside its dense block.
 
 use super::{Defaults, Family, gemma2};
 use crate::config::MAX_DIMENSION;
 use crate::fields::Fields;
 use crate::heads::StoredHeads;
-use crate::layout::Layout;
-use crate::{DecoderSpec, ImportError, rope, windows};
+use crate::layout::{ExpertLayout, Layout};
+use crate::{DecoderSpec, ExpertConfig, ImportError, rope, windows};
+use obelysk_protocol::circuit::descriptor::Experts;
 use serde_json::json;
 
 pub(super) const FAMILY: Family = Family {
@@ -19,7 +21,16 @@ pub(super) const FAMILY: Family = Family {
         rope_theta: 1e6,
         ..gemma2::FAMILY.defaults
     },
-    layout: Layout::LLAMA,
+    layout: Layout {
+        router: "router.proj",
+        experts: ExpertLayout::Stacked {
+            gate_and_up: "experts.gate_up_proj",
+            down: "experts.down_proj",
+            by_input: false,
+            is_interleaved: false,
+        },
+        ..Layout::LLAMA
+    },
     read,
 };
 
@@ -29,12 +40,34 @@ fn read(family: &Family, fields: &mut Fields) -> Result<DecoderSpec, ImportError
         fields.set(PER_LAYER, json!(256));
     }
     fields.require(PER_LAYER, &json!(0), "0: no embeddings per layer");
-    fields.require(
-        "enable_moe_block",
-        &json!(false),
-        "false: no experts beside a dense block",
-    );
-    read_dense(family, fields, 512)
+    let has_experts = fields.take_flag("enable_moe_block", false)?;
+    let mut config = read_dense(family, fields, 512)?;
+    if has_experts {
+        read_experts(&mut config, fields)?;
+    }
+    Ok(config)
+}
+
+/// Reads the experts, whose inner width becomes the model's. The class has no defaults for them.
+fn read_experts(config: &mut DecoderSpec, fields: &mut Fields) -> Result<(), ImportError> {
+    let mut required = |name: &str| {
+        let size = fields.take_size(name, MAX_DIMENSION)?;
+        size.ok_or_else(|| fields.missing_error(name, "a number, as enable_moe_block is true"))
+    };
+    let count = required("num_experts")?;
+    let active = required("top_k_experts")?;
+    let inner = required("moe_intermediate_size")?;
+    if !(2..=Experts::MAX_COUNT as usize).contains(&count) {
+        fields.refuse("num_experts", &json!(count), "2 to 256 experts");
+    } else if active > count.min(Experts::MAX_ACTIVE as usize) {
+        let supported = "at most 16 experts per token, and no more than there are in a layer";
+        fields.refuse("top_k_experts", &json!(active), supported);
+    } else {
+        config.extras.experts = Some(ExpertConfig::new(count, active, true));
+        config.extras.dense_block = Some(config.ffn);
+        config.ffn = inner;
+    }
+    Ok(())
 }
 
 pub(super) fn read_dense(

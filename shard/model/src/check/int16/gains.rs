@@ -1,8 +1,8 @@
 //! Checks the gains of QK norms and post-norms, and bounds attention scores from them.
 //!
 //! Gains within their range need no other bound. A QK gain is at most 1, so even a rotated pair
-//! stays within a few units of [`NORM_L2`]. A post-norm's products are below `2^28`, which any
-//! addition to the stream admits.
+//! stays within a few units of [`NORM_L2`]. A post-norm's products are below `2^28`, and any
+//! addition to the stream admits the sum of two of them.
 
 use super::super::{CheckError, check_norm, parameter_error};
 use crate::gains;

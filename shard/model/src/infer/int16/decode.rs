@@ -5,6 +5,8 @@
 //! one at a time and in order, so a model larger than memory can be streamed. Token ids outside the
 //! vocabulary and positions beyond the context length are rejected.
 
+mod dense_block;
+
 use super::super::batching;
 use super::super::products::{CacheAccess, GenerationProducts};
 use super::super::sequences::{DecoderLimits, InputToken, KvHeadCache, LayerCaches, Sequences};
@@ -379,8 +381,9 @@ impl<'a> ForwardPass<'a> {
         }
         let acc = match spec.features.experts {
             Some(experts) => self.experts(&layer, experts, &u),
-            None => self.feed_forward(&layer, &u),
+            None => self.feed_forward(&layer, spec, &layer.matrices, &u),
         };
+        let acc = self.sum_with_dense_block(&layer, &u, acc);
         self.add_branch(&layer, 1, x, &acc);
         if descriptor.shares_norm(index + 1) {
             *x = with_norm(x, &u, width);
@@ -561,14 +564,19 @@ impl<'a> ForwardPass<'a> {
 
     /// Runs a dense feed-forward block on the normalised stream `u`, and returns the accumulators
     /// of its down projection.
-    fn feed_forward(&self, layer: &Layer<'_>, u: &[i16]) -> Vec<i32> {
-        let spec = layer.spec;
+    fn feed_forward(
+        &self,
+        layer: &Layer<'_>,
+        spec: &LayerParams<'_>,
+        matrices: &LayerMatrices<'_, PackedMatrix>,
+        u: &[i16],
+    ) -> Vec<i32> {
         let token_count = self.tokens.len();
-        let down = layer.matrices.down();
+        let down = matrices.down();
         // Compute the gate projection, and the up projection if the model has one.
         let acc = layer
             .products
-            .multiply_all(&Vec::from_iter(layer.matrices.gate_and_up()), u);
+            .multiply_all(&Vec::from_iter(matrices.gate_and_up()), u);
         let (gate, up) = acc.split_at(down.inputs * token_count);
         let biases = layer.hidden_biases.hidden_or(Bias::Gate, spec.gate_bias);
         let inputs = self.limb_columns(down.inputs, |row, low, high| {
@@ -650,7 +658,7 @@ impl<'a> ForwardPass<'a> {
     /// Adds the accumulators of attention (`branch` 0) or of the feed-forward block (1) to the
     /// residual stream `x`, through the branch's post-norm if it has one.
     fn add_branch(&self, layer: &Layer<'_>, branch: usize, x: &mut [i32], acc: &[i32]) {
-        let spec = [&layer.spec.o, &layer.spec.down][branch];
+        let spec = [layer.spec.o, layer.spec.feed_forward_output()][branch];
         let hidden_bias = layer.hidden_biases.hidden([Bias::O, Bias::Down][branch]);
         let token_count = self.tokens.len();
         let width = self.descriptor.width as usize;

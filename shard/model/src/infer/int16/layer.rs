@@ -1,5 +1,7 @@
 //! Runs one layer of the fast forward pass, on all token blocks or on those of one pass.
 
+mod dense_block;
+
 use super::super::products::{ProductCache, ProofProducts};
 use super::super::{InferError, check_size};
 use super::attention::{Attended, attention};
@@ -358,7 +360,8 @@ impl LayerPass<'_> {
                 self.trace.ffn_norm.u = row_range(&self.trace.u, self.state_rows, &own_rows).into();
             }
             let acc = self.feed_forward();
-            let (sum, post_norm) = self.add_branch(1, spec.down, &x, &acc);
+            let acc = self.sum_with_dense_block(acc);
+            let (sum, post_norm) = self.add_branch(1, spec.feed_forward_output(), &x, &acc);
             self.trace.ffn = sum;
             post_norms.extend(post_norm);
         } else {
@@ -528,8 +531,7 @@ impl LayerPass<'_> {
     /// Runs the feed-forward block and returns the accumulators of its down projection.
     fn feed_forward(&mut self) -> Vec<i32> {
         let spec = self.spec;
-        let trace = &mut self.trace;
-        let u = &trace.ffn_norm.u;
+        let u = &self.trace.ffn_norm.u;
         if let Some(experts) = self.spec.features.experts {
             let mixture = Mixture::run(spec, experts, &self.matrices, &self.products, u, self.rows);
             self.monitor
@@ -538,8 +540,19 @@ impl LayerPass<'_> {
             self.feature_trace.experts = Some(mixture.into_trace());
             return acc;
         }
+        self.dense_feed_forward(spec, &self.matrices.clone())
+    }
+
+    /// Like [`Self::feed_forward`], for a block without experts.
+    fn dense_feed_forward(
+        &mut self,
+        spec: &LayerParams<'_>,
+        matrices: &LayerMatrices<'_, Matrix>,
+    ) -> Vec<i32> {
+        let trace = &mut self.trace;
+        let u = &trace.ffn_norm.u;
         let biases = [spec.gate_bias, self.hidden_biases.hidden(Bias::Gate)];
-        trace.gate = project(&self.products, self.matrices.gate(), biases, u, self.rows);
+        trace.gate = project(&self.products, matrices.gate(), biases, u, self.rows);
         let rows = self.rows;
         let gate = &trace.gate.y;
         let activation = map_channels(gate.len(), rows, |n, out| {
@@ -552,7 +565,7 @@ impl LayerPass<'_> {
             .watch_activations(lines.flat_map(|line| &line[..self.tokens]).copied());
         if let Some(shift) = spec.gated {
             trace.act = activation;
-            trace.up = project(&self.products, self.matrices.up(), [&[]; 2], u, self.rows);
+            trace.up = project(&self.products, matrices.up(), [&[]; 2], u, self.rows);
             trace.inner = map_channels(gate.len(), rows, |n, out| {
                 let factors = trace.act[n * rows..].iter().zip(&trace.up.y[n * rows..]);
                 wide!(
@@ -564,12 +577,7 @@ impl LayerPass<'_> {
         } else {
             trace.inner = activation;
         }
-        self.project_limbs(
-            spec.down,
-            self.matrices.down(),
-            Bias::Down,
-            &self.trace.inner,
-        )
+        self.project_limbs(spec.down, matrices.down(), Bias::Down, &self.trace.inner)
     }
 
     /// Projects a branch's input `v`. Both of its limbs become columns of a single matrix product.

@@ -9,6 +9,7 @@
 //! which `2^15` stands for 1, or `2^20` in fine attention.
 
 mod delta;
+mod dense_block;
 mod features;
 
 use super::super::InferError;
@@ -176,7 +177,15 @@ pub fn layer_with_features(
         feature_trace.experts = experts;
         let acc =
             acc.unwrap_or_else(|| feed_forward(spec, &matrices, &hidden_biases, rows, &mut trace));
-        trace.ffn = add_branch(1, spec.down, &x, acc);
+        let acc = dense_block::sum_with_experts(
+            descriptor,
+            spec,
+            &matrices,
+            acc,
+            &mut trace,
+            &mut feature_trace,
+        );
+        trace.ffn = add_branch(1, spec.feed_forward_output(), &x, acc);
     } else {
         trace.ffn.x = x;
     }

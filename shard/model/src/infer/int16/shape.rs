@@ -195,6 +195,13 @@ fn check_features(descriptor: &Int16Model, spec: &LayerParams<'_>) -> ShapeResul
     for part in features.latents.iter().flat_map(|latents| latents.parts()) {
         check_size("channels of a latent", part.len(), part.len().max(1))?;
     }
+    if let Some(block) = &features.dense_block {
+        let inner = block.inner as usize;
+        check_size("channels of the dense block", inner, inner.max(1))?;
+        super::super::check_shift("gated", block.product_shift)?;
+        super::super::check_shift("low", block.down().low)?;
+        super::super::check_shift("shift", block.down().shift.max(block.sum().shift).max(1))?;
+    }
     let invalid_rules = usize::from(delta::check(descriptor, features).is_err());
     check_size("invalid delta rules", invalid_rules, 0)?;
     if spec.has_output_gate() {

@@ -93,6 +93,9 @@ impl FloatModel<'_> {
             let matrices = layer.down.chunks_exact_mut(config.width * config.ffn);
             self.rotate_writers(matrices.chain(layer.down_bias.as_deref_mut()));
             balance_feed_forward(config, &mut layer);
+            if let Some(block) = &mut layer.dense_block {
+                balance_feed_forward(&config.dense_block_config(), &mut block.layer);
+            }
         }
         Ok(layer)
     }

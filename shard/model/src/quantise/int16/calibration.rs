@@ -3,6 +3,7 @@
 
 use super::basis::FloatModel;
 use super::block_feedback::BlockFeedback;
+use super::dense_block::{self, BlockObservations};
 use super::experts::ExpertInputs;
 use super::post_norm::BranchOutput;
 use super::scan::{LayerCalibration, ResidualStreams, stream_stats};
@@ -19,6 +20,7 @@ pub(super) struct Observations {
     pub o_feedback: BlockFeedback,
     /// One entry for each expert.
     pub down_feedback: Vec<BlockFeedback>,
+    pub dense_block: Option<Box<BlockObservations>>,
 }
 
 impl Observations {
@@ -30,6 +32,9 @@ impl Observations {
         input: &ResidualStreams,
         calibration: &LayerCalibration,
     ) -> Self {
+        if let Some(observed) = dense_block::observe(float, index, layer, input, calibration) {
+            return observed;
+        }
         let config = &float.graph.config.layer_config(index);
         let mut out = Self::default();
         let mut expert_inputs = config

@@ -40,6 +40,26 @@ const UNITS_PER_OCTAVE: u8 = 4;
 /// Accumulator limit of experts with biases, which are rounded to `2^15` and stored as weights.
 const BIASED_EXPERT_TOP: i64 = (MAX_INT16_WEIGHT as i64) << 15;
 
+/// The choices that a block must respect, because another block uses the same activation table.
+#[derive(Clone, Copy)]
+pub(super) struct SharedTable {
+    /// The finest scale of the gate that suits the other block.
+    pub max_gate_scale: f64,
+    /// The table's limit, if the other block has chosen it.
+    pub clamp: Option<f64>,
+    /// The real value of one unit of an entry, likewise.
+    pub unit: Option<f64>,
+}
+
+impl SharedTable {
+    /// Leaves every choice to the block.
+    pub const NONE: Self = Self {
+        max_gate_scale: f64::INFINITY,
+        clamp: None,
+        unit: None,
+    };
+}
+
 /// The quantised feed-forward block.
 pub(super) struct FeedForward {
     pub gate_bias: Vec<i32>,
@@ -53,11 +73,15 @@ pub(super) struct FeedForward {
     pub expert_biases: Option<[Vec<i16>; 2]>,
     /// The limits of the up projection's output.
     pub up_clamp: Option<[i16; 2]>,
+    /// The choices with which another block gets the same `activation`.
+    pub table: SharedTable,
 }
 
 /// One way to quantise the block: an activation curve with the matching down projection.
 struct Candidate<'a> {
     curve: ActivationCurve,
+    /// The limit of the curve's magnitude.
+    clamp: f64,
     /// The down projection, or that of each expert.
     branches: Vec<Branch<'a>>,
     stats: BranchStats,
@@ -134,8 +158,9 @@ impl LayerContext<'_> {
                 up_coarsening,
             )
         });
+        let finest = finest_scale(&gate.matrix, &gate.bias, limit);
         // The activation table is public and reveals this scale.
-        let gate_scale = self.publishable_scale(finest_scale(&gate.matrix, &gate.bias, limit));
+        let gate_scale = self.publishable_scale(finest.min(self.shared_table.max_gate_scale));
         // The gate's output is its accumulator divided by `2^15`, which equals `HALF_TABLE`.
         let unit = f64::from(HALF_TABLE) / gate_scale;
         let gate_bounds = output_bounds(&gate.matrix, &gate.bias, gate_scale);
@@ -260,6 +285,11 @@ impl LayerContext<'_> {
             expert_biases,
             up_clamp: up.and_then(|up| up.clamp),
             activation: candidate.curve.table(table.unit),
+            table: SharedTable {
+                max_gate_scale: gate_scale,
+                clamp: Some(candidate.clamp),
+                unit: Some(table.unit),
+            },
             product_shift: table.product_shift,
             down: params.spec,
             matrices,
@@ -275,6 +305,7 @@ impl LayerContext<'_> {
         up: Option<&UpProjection<'_>>,
         clamp: f64,
     ) -> Candidate<'_> {
+        let clamp = self.shared_table.clamp.unwrap_or(clamp);
         let curve = ActivationCurve::new(self.config, unit, clamp);
         let mut bounds: Vec<f64> = gate_bounds.iter().map(|&y| curve.max_within(y)).collect();
         if let Some(up) = up {
@@ -299,6 +330,7 @@ impl LayerContext<'_> {
         };
         Candidate {
             curve,
+            clamp,
             branches,
             stats,
             encodings,
@@ -321,6 +353,9 @@ impl LayerContext<'_> {
                 product_shift: Some(shift),
             })
         };
+        if let Some(unit) = self.shared_table.unit {
+            return with_shifts(unit).collect();
+        }
         if !self.is_refined {
             return with_shifts(gate_unit).collect();
         }

@@ -48,6 +48,9 @@ pub(crate) fn initial_descriptor(config: &DecoderSpec, options: &QuantiseOptions
     if let Some(latents) = config.extras.latents {
         inner_log = inner_log.min(latents.shape().blocks().log as u32);
     }
+    if let Some(inner) = config.extras.dense_block {
+        inner_log = inner_log.min(inner.trailing_zeros());
+    }
     for index in distinct_layers(config) {
         let layer = config.layer_config(index);
         layer_weights = layer_weights.max(projection_weights(&layer, &descriptor, index));
@@ -134,6 +137,10 @@ pub(crate) fn stored_layer_weights(
         + 2 * bias_inputs * config.ffn
         + usize::from(config.qk_norm) * gains([Bias::Q, Bias::K])
         + usize::from(config.post_norms) * gains([Bias::O, Bias::Down])
+        + config
+            .extras
+            .dense_block
+            .map_or(0, |_| gains([Bias::Down; 2]))
         + config.width * router_outputs
 }
 
@@ -142,6 +149,7 @@ fn projection_weights(layer: &DecoderSpec, descriptor: &Int16Model, index: usize
     let feed_forward = feed_forward_weights(descriptor, layer.ffn, layer.gated, layer.experts());
     usize::from(layer.has_attention(index)) * layer.attention_weights() as usize
         + usize::from(layer.has_feed_forward(index)) * feed_forward
+        + 3 * layer.width * layer.extras.dense_block.unwrap_or(0)
 }
 
 /// Returns the number of weights in the query, key, value and output matrices.

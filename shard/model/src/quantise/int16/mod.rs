@@ -13,6 +13,7 @@ mod balance;
 mod basis;
 mod block_feedback;
 mod calibration;
+mod dense_block;
 mod embedding_and_head;
 mod experts;
 mod feed_forward;
@@ -39,6 +40,7 @@ use crate::graph::decoder::{FloatDecoder, FloatLayer};
 use crate::import::{DecoderSpec, ImportedModel};
 use crate::weights::{IntegerModel, SegmentWeights, Weights, expert_bias_matrix};
 use calibration::Observations;
+use feed_forward::SharedTable;
 use layout::layer_frequencies;
 use obelysk_protocol::circuit::descriptor::{
     Descriptor, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, NormSpec, ResidualProjection,
@@ -222,6 +224,8 @@ pub(crate) fn check_can_hide(
             .is_some_and(|experts| experts.has_biases || experts.sigmoid_groups.is_some())
     {
         "attention sinks and the biases of routers cannot be hidden: remove --hidden"
+    } else if config.extras.dense_block.is_some() {
+        "a model with a dense block beside its experts cannot be hidden: remove --hidden"
     } else if config.is_sliced() && has_biases {
         "the biases of sliced layers cannot be hidden: remove --hidden, or raise --slice-weights"
     } else {
@@ -276,6 +280,7 @@ pub(crate) fn quantise_layer(
         bounds_by_block: float.bounds_by_block(config),
         is_refined: float.is_refined(),
         is_extended: float.is_extended,
+        shared_table: SharedTable::NONE,
     }
     .quantise(stream)
 }
@@ -321,6 +326,7 @@ struct LayerContext<'a> {
     /// See [`FloatModel::is_extended`].
     is_extended: bool,
     observed: &'a Observations,
+    shared_table: SharedTable,
 }
 
 impl LayerContext<'_> {
@@ -365,8 +371,13 @@ impl LayerContext<'_> {
             feature_matrices.splice(..0, query_key.gains);
         }
         let mut expert_biases = None;
+        let mut dense_matrices = Vec::new();
         if self.config.has_feed_forward(self.layer_index) {
-            let block = self.quantise_feed_forward(branch_formats[1])?;
+            let (block, dense) = self.quantise_blocks(branch_formats[1])?;
+            if let Some(dense) = dense {
+                features.dense_block = Some(dense.spec);
+                dense_matrices = dense.matrices;
+            }
             spec.gate_bias = block.gate_bias;
             spec.activation = block.activation;
             spec.gated = block.product_shift;
@@ -390,6 +401,7 @@ impl LayerContext<'_> {
             matrices.push(expert_bias_matrix(self.descriptor, &spec, kind, biases));
         }
         matrices.extend(latent_matrix);
+        matrices.extend(dense_matrices);
         Ok((spec, SegmentWeights { matrices }))
     }
 

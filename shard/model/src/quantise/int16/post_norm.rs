@@ -14,14 +14,14 @@ use obelysk_protocol::circuit::int16::high_top;
 
 /// Headroom of a branch's output beyond that of the residual stream, whose maximum varies less
 /// between texts.
-const EXTRA_HEADROOM: f64 = 4.0;
+pub(super) const EXTRA_HEADROOM: f64 = 4.0;
 /// Largest ratio of a gain to the median gain at which 16 bits suffice for the norm's output.
 const MAX_PLAIN_GAIN_RATIO: f32 = 8.0;
 
 /// Calibration statistics of a branch's output, before its norm.
 #[derive(Default)]
 pub(super) struct BranchOutput {
-    max_value: f64,
+    pub max_value: f64,
     /// The square of the norm's divisor, by sequence and token.
     mean_squares: Vec<Vec<f64>>,
 }
@@ -30,12 +30,16 @@ impl BranchOutput {
     /// Records one sequence's `values`, if `stage` is the input of a norm after a branch.
     pub fn observe(outputs: &mut [Self; 2], config: &DecoderSpec, stage: Stage, values: &[f32]) {
         if config.post_norms && matches!(stage, Stage::AttnOut | Stage::Down) {
-            let output = &mut outputs[usize::from(stage == Stage::Down)];
-            let (largest, squares) = stream_stats(values, values.len() / config.width, false);
-            let mean = |square: &f64| square / config.width as f64 + config.norm_eps;
-            output.max_value = output.max_value.max(largest);
-            output.mean_squares.push(squares.iter().map(mean).collect());
+            outputs[usize::from(stage == Stage::Down)].record(config, values);
         }
+    }
+
+    /// Records one sequence's `values`.
+    pub fn record(&mut self, config: &DecoderSpec, values: &[f32]) {
+        let (largest, squares) = stream_stats(values, values.len() / config.width, false);
+        let mean = |square: &f64| square / config.width as f64 + config.norm_eps;
+        self.max_value = self.max_value.max(largest);
+        self.mean_squares.push(squares.iter().map(mean).collect());
     }
 
     /// Converts the weights of tokens' errors in the residual stream into those of their errors in
@@ -95,7 +99,8 @@ impl LayerContext<'_> {
                 matrix: FeatureMatrix::DownGain,
                 gains: self.float_layer.post_ffn_norm.as_deref()?,
                 max_input: self.observed.branch_outputs[1].max_value,
-                input_formats: self.feed_forward_formats(),
+                input_formats: (self.block_sum_formats())
+                    .unwrap_or_else(|| self.feed_forward_formats()),
             },
         ])
     }
@@ -105,14 +110,14 @@ impl FloatPostNorm<'_> {
     /// Returns the residual stream formats for which [`Self::quantise`] succeeds.
     pub fn supported_formats(&self) -> StreamFormatSet {
         StreamFormatSet::from_predicate(|stream| {
-            self.input_format(stream).is_some() && self.shift(stream).is_some()
+            self.input_format(stream).is_some() && gain_shift(self.gains, stream).is_some()
         })
     }
 
     pub fn quantise(&self, stream: StreamFormat) -> Option<QuantisedPostNorm> {
         let input = self.input_format(stream)?;
-        let shift = self.shift(stream)?;
-        let gains: Vec<i32> = self.rounded_gains(stream, shift).collect();
+        let shift = gain_shift(self.gains, stream)?;
+        let gains: Vec<i32> = rounded_gains(self.gains, stream, shift).collect();
         let config = self.context.config;
         let mut spec = PostNorm::new(
             norm_spec(config, config.norm_eps, input.fraction).eps,
@@ -136,24 +141,27 @@ impl FloatPostNorm<'_> {
         StreamFormat::candidates(self.gains.len(), self.max_input * EXTRA_HEADROOM, 0.0)
             .find(|&format| format.bits == stream.bits && self.input_formats.contains(format))
     }
+}
 
-    /// Returns the largest shift that the circuit allows and for which the gains fit their limbs.
-    fn shift(&self, stream: StreamFormat) -> Option<u8> {
-        let limit = 1 << (PostNorm::LOW_LOG + PostNorm::HIGH_LOG);
-        let fits = |&shift: &u8| {
-            high_top(stream.bits, &PostNorm::new(0, shift).addition()) > 0
-                && self
-                    .rounded_gains(stream, shift)
-                    .all(|gain| gain.unsigned_abs() < limit)
-        };
-        (0..u8::MAX).take_while(fits).last()
-    }
+/// Returns the largest shift that the circuit allows and for which the gains fit their limbs.
+pub(super) fn gain_shift(gains: &[f32], stream: StreamFormat) -> Option<u8> {
+    let limit = 1 << (PostNorm::LOW_LOG + PostNorm::HIGH_LOG);
+    let fits = |&shift: &u8| {
+        high_top(stream.bits, &PostNorm::new(0, shift).addition()) > 0
+            && rounded_gains(gains, stream, shift).all(|gain| gain.unsigned_abs() < limit)
+    };
+    (0..u8::MAX).take_while(fits).last()
+}
 
-    fn rounded_gains(&self, stream: StreamFormat, shift: u8) -> impl Iterator<Item = i32> {
-        let scale = norm_unit(self.gains.len())
-            * 2f64.powi(stream.fraction + i32::from(PostNorm::LOW_LOG + shift));
-        self.gains
-            .iter()
-            .map(move |&gain| (f64::from(gain) * scale).round_ties_even() as i32)
-    }
+/// Rounds the gains of a norm whose output is added to `stream`.
+pub(super) fn rounded_gains(
+    gains: &[f32],
+    stream: StreamFormat,
+    shift: u8,
+) -> impl Iterator<Item = i32> {
+    let scale =
+        norm_unit(gains.len()) * 2f64.powi(stream.fraction + i32::from(PostNorm::LOW_LOG + shift));
+    gains
+        .iter()
+        .map(move |&gain| (f64::from(gain) * scale).round_ties_even() as i32)
 }

@@ -6,6 +6,7 @@
 use super::super::QuantiseError;
 use super::basis::FloatModel;
 use super::calibration::Observations;
+use super::feed_forward::SharedTable;
 use super::post_norm::BranchOutput;
 use super::stream::{StreamFormat, StreamFormatSet};
 use super::stream_scales::StreamScales;
@@ -146,6 +147,7 @@ pub(crate) fn scan_layer(
         bounds_by_block: float.bounds_by_block(config),
         is_refined: float.is_refined(),
         is_extended: float.is_extended,
+        shared_table: SharedTable::NONE,
     };
     scan.supported_formats = match context.post_norms() {
         Some(norms) => norms.map(|norm| norm.supported_formats()),

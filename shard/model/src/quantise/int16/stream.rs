@@ -90,6 +90,16 @@ impl StreamFormat {
         };
         Self::all().filter(is_large_enough)
     }
+
+    /// Like [`Self::candidates`], for values of `bits` bits that only a norm reads. It cancels their
+    /// unit, so they may be as coarse as they must be.
+    pub fn before_a_norm(bits: StreamBits, max_value: f64) -> impl Iterator<Item = Self> {
+        let limit = (bits.modulus() / 2) as f64;
+        (-FRACTIONS.end()..=*FRACTIONS.end())
+            .rev()
+            .filter(move |&fraction| max_value * HEADROOM * 2f64.powi(fraction) < limit)
+            .map(move |fraction| Self { fraction, bits })
+    }
 }
 
 /// Bounds on the magnitudes of a branch's inputs, as the registration check derives them.

@@ -93,6 +93,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
                 Some(experts) => self.mixture(spec, experts, &normed)?,
                 None => self.feed_forward(spec, &normed)?,
             };
+            let acc = self.sum_with_dense_block(spec, &normed, acc)?;
             x = self.add_branch(spec, Branch::FeedForward, &x, &acc)?;
             if model.shares_norm(pass.layer + 1) {
                 return Some(Stream { x, normed });
@@ -103,7 +104,11 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     }
 
     /// Runs a dense feed-forward block, and returns the accumulators of its down projection.
-    fn feed_forward(&mut self, spec: &LayerParams<'_>, normed: &Cells<D>) -> Option<Cells<D>> {
+    pub(super) fn feed_forward(
+        &mut self,
+        spec: &LayerParams<'_>,
+        normed: &Cells<D>,
+    ) -> Option<Cells<D>> {
         let len = spec.inner_width(self.input.model) as usize * self.rows();
         let acc = self.multiply_next(1 + usize::from(spec.gated.is_some()), normed, 1, 0)?;
         let mut inner = self.finish_projection("gate", &acc.slice(0, len), spec.gate_bias)?;

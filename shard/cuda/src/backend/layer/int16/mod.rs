@@ -4,6 +4,7 @@
 //! `obelysk_model::infer::int16` and `obelysk_shard::witness::int16`.
 
 mod attention;
+mod dense_block;
 mod experts;
 mod head;
 mod layer;

@@ -4,7 +4,9 @@ use super::{Cells, Int16Pass, u32_arg};
 use crate::device::{Arg, Device};
 use obelysk_model::gains;
 use obelysk_model::infer::int16::accelerator::Overflow;
-use obelysk_protocol::circuit::descriptor::{LayerParams, ResidualProjection};
+use obelysk_protocol::circuit::descriptor::{
+    FeatureMatrix, LayerParams, PostNorm, ResidualProjection,
+};
 
 /// Column suffixes for the residual stream after a branch is added: its three limbs, followed by
 /// the columns that prove the addition's rounding and wrap-around.
@@ -31,14 +33,30 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     ) -> Option<Cells<D>> {
         let (name, projection) = match branch {
             Branch::Attention => ("attn", spec.o),
-            Branch::FeedForward => ("ffn", spec.down),
+            Branch::FeedForward => ("ffn", spec.feed_forward_output()),
         };
         let Some(norms) = spec.features.post_norms else {
             return self.add(name, Overflow::Stream, projection, x, acc);
         };
         let norm = norms[branch as usize];
         let gains = gains::POST[branch as usize];
-        let zeros = self.pass.zero_cells(x.len);
+        let products = self.normalise_branch(name, projection, norm, gains, acc)?;
+        self.add(name, Overflow::Stream, &norm.addition(), x, &products)
+    }
+
+    /// Rounds a branch's accumulators and normalises the result. Returns its products with the two
+    /// limbs of the gains.
+    pub(super) fn normalise_branch(
+        &mut self,
+        name: &str,
+        projection: &ResidualProjection,
+        norm: PostNorm,
+        gains: FeatureMatrix,
+        acc: &Cells<D>,
+    ) -> Option<Cells<D>> {
+        let zeros = self
+            .pass
+            .zero_cells(self.input.model.width as usize * self.rows());
         let output = self.add(
             &format!("{name}_branch"),
             Overflow::Branch,
@@ -46,8 +64,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             &zeros,
             acc,
         )?;
-        let products = self.post_norm(&format!("{name}_post_norm"), norm, gains, &output)?;
-        self.add(name, Overflow::Stream, &norm.addition(), x, &products)
+        self.post_norm(&format!("{name}_post_norm"), norm, gains, &output)
     }
 
     /// Adds accumulators to `x`, and flags `overflow` if a token's value wraps around.

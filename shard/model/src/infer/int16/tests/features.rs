@@ -10,7 +10,7 @@ use crate::weights::{IntegerModel, router_matrix};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Experts, LayerFeatures, QkNorm};
 use std::collections::BTreeSet;
 
-/// Returns models that have every feature on and off, in several shapes. The last has experts that
+/// Returns models that have every feature on and off, in several shapes. The widest has experts that
 /// span several groups of packed inputs.
 fn models() -> Vec<IntegerModel> {
     let mut toys = toys();
@@ -59,6 +59,8 @@ fn models() -> Vec<IntegerModel> {
         }
         models.insert(0, model);
     }
+    let dense_block = [toy::dense_block_features()];
+    models.push(toy::int16_with_features(&Int16Toy::default(), &dense_block));
     models
 }
 

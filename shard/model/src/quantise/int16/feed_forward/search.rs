@@ -2,6 +2,8 @@
 
 use super::super::stream::{BranchParams, InputEncoding, StreamFormat};
 use super::{FloatBlock, HALF_TABLE, LayerContext};
+use crate::quantise::QuantiseError;
+use obelysk_protocol::circuit::int16::StreamBits;
 
 /// Factor by which a clamped table must lower the expected squared error to be chosen.
 const MIN_CLAMP_GAIN: f64 = 4.0;
@@ -12,6 +14,19 @@ const MIN_REFINED_CLAMP_GAIN: f64 = 1.5;
 const UP_UNITS_PER_OCTAVE: u8 = 8;
 
 impl LayerContext<'_> {
+    /// Returns the finest format of `bits` bits in which the block can give outputs up to
+    /// `max_output`. Only a norm may read it, because it can be coarser than any stream.
+    pub fn finest_output_format(
+        &self,
+        bits: StreamBits,
+        max_output: f64,
+    ) -> Result<StreamFormat, QuantiseError> {
+        let block = self.prepare_feed_forward(1.0);
+        StreamFormat::before_a_norm(bits, max_output)
+            .find(|&format| self.choose_candidate(&block, format).is_some())
+            .ok_or_else(|| self.scale_error("down"))
+    }
+
     /// Returns the index of the better candidate, with its parameters.
     pub(super) fn choose_candidate(
         &self,
