@@ -47,6 +47,19 @@ GEMMA4 |= {"pad_token_id": 0}
 GEMMA4_EXPERTS = {"enable_moe_block": True, "num_experts": 5, "top_k_experts": 2, "moe_intermediate_size": 4}
 SIGMOID = {"n_routed_experts": 6, "num_experts_per_tok": 2, "moe_intermediate_size": 4, "first_k_dense_replace": 1}
 LATENTS = {"q_lora_rank": 12, "kv_lora_rank": 8, "qk_rope_head_dim": 6, "qk_nope_head_dim": 4, "num_key_value_heads": 2}
+# The text is as long as the indexer allows without choosing.
+INDEXER = {"index_topk": len(IDS), "index_head_dim": 8, "index_n_heads": 2, "v_head_dim": 12}
+EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 4, "head_dim": 8}
+GRANITE4 = {"model_type": "granitemoehybrid", "layer_types": ["attention"] * 2, "shared_intermediate_size": 6, "mamba_n_heads": 2}
+GRANITE4 |= MULTIPLIERS | {"position_embedding_type": "rope"}
+MIMO = {"n_routed_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 4, "head_dim": 12, "v_head_dim": 8}
+MIMO |= {"model_type": "mimo_v2_flash", "num_attention_heads": 4, "sliding_window_size": 4}
+MIMO_ROPE = {
+    "full_attention": {"rope_type": "default", "rope_theta": 30.0, "partial_rotary_factor": 0.5},
+    "sliding_attention": {"rope_type": "default", "rope_theta": 7.0, "partial_rotary_factor": 0.7},
+}
+MIMO_SPARSE = {"mlp_layer_types": ["sparse"] * 2, "attention_bias": True, "rms_norm_eps": 0.01}
+MIMO_SPARSE |= {"rope_parameters": {kind: rope | {"partial_rotary_factor": 0.5} for kind, rope in MIMO_ROPE.items()}}
 LONGROPE = {"type": "longrope", "short_factor": [1.0, 1.5, 2.0], "long_factor": [3.0] * 3}
 
 
@@ -108,6 +121,19 @@ FAMILIES: dict[str, list[Settings]] = {
         SIGMOID | LATENTS | {"v_head_dim": 4, "n_routed_experts": 12, "n_group": 4, "topk_group": 2, "first_k_dense_replace": 0},
         {"n_group": 2, "topk_group": 1, "rope_interleave": False} | yarn(mscale=2.0, mscale_all_dim=0.5),
     ],
+    "deepseek_v32": [SIGMOID | LATENTS | INDEXER | {"n_group": 1, "topk_group": 1}, yarn(mscale=1.0, mscale_all_dim=1.0)],
+    "glm_moe_dsa": [SIGMOID | LATENTS | INDEXER | {"indexer_types": ["full", "shared"]}],
+    "hy_v3": [EXPERTS | {"num_shared_experts": 2}, {"router_scaling_factor": 1.5} | YARN],
+    "minimax_m2": [
+        {"num_local_experts": 4, "num_experts_per_tok": 2, "head_dim": 12, "rotary_dim": 6, "rope_theta": 50.0},
+        {"rotary_dim": 12},
+    ],
+    "mimo_v2_flash": [MIMO, {"rope_parameters": MIMO_ROPE, "attention_value_scale": None, "routed_scaling_factor": 2.0}],
+    # Without a dense layer, the model is not sliced.
+    "mimo_sparse": [MIMO | MIMO_SPARSE | {"layer_types": ["full_attention", "sliding_attention"]}],
+    "granite4_dense": [GRANITE4 | {"num_local_experts": 0, "num_experts_per_tok": 0}, {"position_embedding_type": "nope"}],
+    "granite4_experts": [GRANITE4 | {"num_local_experts": 3}],
+    "qwen3_vl_moe": [wrapping(EXPERTS | {"mlp_only_layers": [0]}, QWEN_VISION | {"deepstack_visual_indexes": []})],
     "gemma4_text": [GEMMA4 | {"attention_k_eq_v": True, "num_global_key_value_heads": 1}, {"rms_norm_eps": 0.1}],
     "gemma4_moe": [GEMMA4 | GEMMA4_EXPERTS | {"model_type": "gemma4_text"}, {"rms_norm_eps": 0.1, "top_k_experts": 3}],
     "gemma4": [wrapping(GEMMA4 | {"final_logit_softcapping": 2.0}, VISION | {"position_embedding_size": 4})],
@@ -121,6 +147,8 @@ FAMILIES: dict[str, list[Settings]] = {
     "qwen2_5_vl": [wrapping(MROPE, QWEN_VISION)],
     "qwen3_vl": [wrapping({"head_dim": 8}, QWEN_VISION | {"deepstack_visual_indexes": []})],
 }
+# These are also saved with the names and the stacked experts that transformers has in memory.
+UNCONVERTED = ["deepseek_v3", "granitemoe", "hy_v3", "mimo_v2_flash", "minimax_m2", "mixtral", "qwen3_moe"]
 
 
 def model_class(settings: Settings) -> Any:
@@ -136,7 +164,7 @@ def replace_experts_with_mxfp4(path: Path) -> None:
     save_file(tensors, path)
 
 
-def write_checkpoint(settings: Settings, folder: Path) -> None:
+def write_checkpoint(settings: Settings, folder: Path, is_converted: bool = True) -> None:
     torch.manual_seed(0)
     floats = {name: deepcopy(value) for name, value in settings.items() if name not in MXFP4}
     model = model_class(settings).from_config(AutoConfig.for_model(**floats))
@@ -145,7 +173,7 @@ def write_checkpoint(settings: Settings, folder: Path) -> None:
     for name, buffer in model.named_buffers():
         if name.endswith(("layer_scalar", "e_score_correction_bias")):
             buffer.uniform_(0.05, 0.5)
-    model.bfloat16().save_pretrained(folder)
+    model.bfloat16().save_pretrained(folder, save_original_format=is_converted)
     if "quantization_config" in settings:
         replace_experts_with_mxfp4(folder / "model.safetensors")
 
@@ -169,6 +197,10 @@ def main() -> None:
             write_checkpoint(settings, folder)
             shutil.copyfile(folder / "model.safetensors", OUT / f"{model_type}.safetensors")
             cases.extend({"weights": model_type} | run(settings | change, folder) for change in [{}, *changes])
+            if model_type in UNCONVERTED:
+                write_checkpoint(settings, folder, is_converted=False)
+                shutil.copyfile(folder / "model.safetensors", OUT / f"{model_type}_unconverted.safetensors")
+                cases.append({"weights": f"{model_type}_unconverted"} | run(settings, folder))
     (OUT / "cases.jsonl").write_text("".join(json.dumps(case) + "\n" for case in cases))
 
 

@@ -479,6 +479,9 @@ fn check_shapes(
     if omits_vision_tower(folder)? {
         detail += "; the vision tower is left out";
     }
+    if crate::import::adapter::is_merged(folder) {
+        detail += "; the adapter is merged";
+    }
     // Older releases of transformers use the embedding as the head even in this case.
     let note =
         "; the stored head differs from the embedding, so it is used despite tie_word_embeddings";

@@ -126,8 +126,8 @@ fn unsupported_settings_are_rejected_with_their_value() {
         (
             Llama,
             "quantization_config",
-            json!({ "quant_method": "gptq" }),
-            "quantised gptq bf16",
+            json!({ "quant_method": "hqq" }),
+            "quantised hqq bf16",
         ),
         (Llama, "sliding_window", json!(64), "sliding_window 64"),
         (Mistral, "layer_types", types.clone(), "layer_types"),

@@ -562,16 +562,53 @@ fn overloaded_or_rate_limited_requests_are_retried() {
 }
 
 #[test]
+fn an_adapter_is_fetched_whole_but_not_read_by_ranges() {
+    let with_settings = |settings: &str| Fixture {
+        server: Server::start(&[
+            ("adapter_config.json", settings.into()),
+            ("adapter_model.safetensors", weights(1, 100)),
+            ("optimizer.pt", weights(2, 100)),
+            ("tokenizer.json", TOKENIZER.into()),
+        ]),
+        folder: tempfile::tempdir().unwrap(),
+    };
+    let fixture = with_settings(r#"{"peft_type": "LORA"}"#);
+    let files = fixture.fetch(&fixture.hub()).unwrap().files;
+    let names: Vec<&str> = files.iter().map(|file| file.name.as_str()).collect();
+    assert_eq!(
+        names,
+        [
+            "adapter_config.json",
+            "adapter_model.safetensors",
+            "tokenizer.json"
+        ]
+    );
+    let pinned = Origin::hub(fixture.hub(), "org/m", None, false).pin(fixture.folder.path());
+    let message = pinned.err().unwrap().to_string();
+    assert!(message.contains("without --coordinator"), "{message}");
+
+    let fixture = with_settings(r#"{"peft_type": "LORA", "use_dora": true}"#);
+    let message = fixture.fetch(&fixture.hub()).unwrap_err().to_string();
+    assert!(message.contains("use_dora"), "{message}");
+    let requests = fixture.server.take_file_requests();
+    assert!(
+        requests
+            .iter()
+            .all(|(name, _)| !name.ends_with(".safetensors"))
+    );
+}
+
+#[test]
 fn weights_of_unusable_models_are_not_downloaded() {
     let web_page = "<!DOCTYPE html><title>Sign in</title>";
-    let quantised = r#"{"model_type": "llama", "quantization_config": {"quant_method": "gptq"}}"#;
+    let quantised = r#"{"model_type": "llama", "quantization_config": {"quant_method": "hqq"}}"#;
     for (name, text, expected_words) in [
         (
             "config.json",
             r#"{"architectures": ["MambaForCausalLM"]}"#,
             "MambaForCausalLM LlamaForCausalLM",
         ),
-        ("config.json", quantised, "config.json quantised gptq bf16"),
+        ("config.json", quantised, "config.json quantised hqq bf16"),
         (
             "config.json",
             r#"{"model_type": "llama", "rope_scaling": {"type": "mrope"}}"#,

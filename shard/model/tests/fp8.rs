@@ -210,7 +210,9 @@ fn unsupported_or_damaged_checkpoints_are_refused() {
             "quantised (fp8)",
         ),
         (
-            with_config(compressed_tensors(json!({ "type": "int", "num_bits": 8 }))),
+            with_config(compressed_tensors(
+                json!({ "type": "float", "num_bits": 6 }),
+            )),
             "quantised",
         ),
         (with_config(rotated), "quantised"),

@@ -26,10 +26,12 @@ mod onnx;
 mod presets;
 mod published;
 mod quantise_int16;
+mod quantised;
 mod real_weights;
 #[cfg(feature = "heavy-tests")]
 mod reference;
 mod sentence;
+mod served_models;
 mod slices;
 mod steps;
 mod tokenizer;

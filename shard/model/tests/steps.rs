@@ -4,7 +4,7 @@
 
 use obelysk_model::fidelity::compare_decoder;
 use obelysk_model::graph::decoder::FloatDecoder;
-use obelysk_model::import::{ByteRange, ByteSource, TensorStore, import_model};
+use obelysk_model::import::{ByteRange, ByteSource, import_model};
 use obelysk_model::quantise::{QuantiseOptions, quantise_int16};
 use obelysk_model::steps::*;
 use obelysk_model::tiny::{self, Family, Options};
@@ -60,7 +60,7 @@ impl ByteSource for RestrictedSource {
 
 /// All outputs of the steps for one model.
 #[derive(Default, PartialEq)]
-struct Outputs {
+pub struct Outputs {
     /// Residual stream of the calibration text at the input of each segment.
     streams: Vec<Vec<u8>>,
     summaries: Vec<Vec<u8>>,
@@ -69,11 +69,11 @@ struct Outputs {
     /// Residual streams of the test text at the input of each segment.
     test_streams: Vec<Vec<u8>>,
     statistics: Vec<Vec<u8>>,
-    weights: Vec<SegmentWeights>,
+    pub weights: Vec<SegmentWeights>,
 }
 
 /// Runs every step on the checkpoint in `folder`, letting each read only its segment's tensors.
-fn run_steps(folder: &Path) -> (Steps, Outputs) {
+pub fn run_steps(folder: &Path) -> (Steps, Outputs) {
     run_plan(
         folder,
         Plan::read(folder, &QuantiseOptions::default()).unwrap(),
@@ -95,7 +95,7 @@ fn run_plan(folder: &Path, plan: Plan) -> (Steps, Outputs) {
     let files: BTreeMap<String, u64> = files
         .filter(|(name, _)| name.ends_with(".safetensors"))
         .collect();
-    let tensors = TensorStore::from_source(source.clone(), &files).unwrap();
+    let tensors = plan.open_tensors(source.clone(), &files).unwrap();
     let allow = |ranges: Vec<ByteRange>| *source.allowed.lock().unwrap() = Some(ranges);
     allow(Vec::new());
     let steps = Steps::new(plan.clone(), &tensors).unwrap();

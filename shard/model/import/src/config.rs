@@ -87,7 +87,24 @@ impl ModelConfig {
     /// Reads `config.json` and related files. For an encoder, also reads the sentence-transformers
     /// settings.
     pub(super) fn read(folder: &Path) -> Result<(Self, Option<SentencePipeline>), ImportError> {
-        let mut fields = text_settings(Fields::read(&folder.join("config.json"))?)?;
+        let file = folder.join("config.json");
+        match Fields::read(&file) {
+            Ok(fields) => Self::from_fields(fields, folder),
+            Err(error) => {
+                // Repairing the file would not help if the model is not supported.
+                if let Some(fields) = Fields::read_python_json(&file) {
+                    Self::from_fields(fields, folder)?;
+                }
+                Err(error)
+            }
+        }
+    }
+
+    fn from_fields(
+        fields: Fields,
+        folder: &Path,
+    ) -> Result<(Self, Option<SentencePipeline>), ImportError> {
+        let mut fields = text_settings(fields)?;
         if let Some(encoder) = Architecture::detect(&fields) {
             check_common_settings(&mut fields)
                 .into_iter()
@@ -143,7 +160,7 @@ impl EncoderConfig {
 /// Checks each of the settings that `transformers` reads for every model.
 fn check_common_settings(fields: &mut Fields) -> [Result<(), ImportError>; 4] {
     [
-        super::quantised::take_format(fields).map(drop),
+        super::quantised::WeightEncoding::take(fields).map(drop),
         fields.require_if_present(
             "is_encoder_decoder",
             &json!(false),

@@ -130,7 +130,7 @@ pub enum ImportError {
     /// The checkpoint is already quantised, in a format that needs its own software.
     #[error(
         "{file} says that the weights are quantised ({method}), which is not supported; use the \
-         original checkpoint in f32, f16 or bf16, or one in FP8 or GGUF"
+         original checkpoint in f32, f16 or bf16, or one in FP8, NVFP4, AWQ, GPTQ or GGUF"
     )]
     Quantised {
         /// The file that declares the quantisation.
@@ -268,9 +268,8 @@ pub fn unsupported_weights_hint<'a>(
 
 /// Name of the file that marks a folder as a PEFT adapter.
 pub const ADAPTER_FILE: &str = "adapter_config.json";
-/// Error text for a folder that holds an adapter.
-pub const ADAPTER_HINT: &str = "holds an adapter (adapter_config.json), which changes \
-                                       another model's weights; merge the two first: peft's \
-                                       `AutoPeftModelForCausalLM.from_pretrained(ADAPTER).\
-                                       merge_and_unload().save_pretrained(FOLDER)`, with the \
-                                       tokenizer beside it";
+/// Error text for an adapter where only a whole model can be read.
+pub const ADAPTER_HINT: &str = "holds an adapter (adapter_config.json), which is merged into its base \
+                                model only on one machine: register it without --coordinator, and \
+                                upload it with `obelysk model push`. Or merge the two first, with \
+                                peft's `merge_and_unload`, and save the tokenizer beside it";

@@ -40,6 +40,14 @@ impl ExpertConfig {
         }
     }
 
+    /// Returns sigmoid routing without groups.
+    pub(crate) const fn sigmoid(count: usize, active: usize) -> Self {
+        Self {
+            sigmoid_groups: Some(ExpertGroups::ONE),
+            ..Self::new(count, active, true)
+        }
+    }
+
     /// Reads the settings, of which `self` has the defaults.
     pub(super) fn read(self, fields: &mut Fields) -> Result<Self, ImportError> {
         self.read_named(fields, "num_experts")
@@ -93,14 +101,16 @@ pub struct ExpertGroups {
 }
 
 impl ExpertGroups {
+    const ONE: Self = Self {
+        count: 1,
+        active: 1,
+    };
+
     pub(super) fn read(fields: &mut Fields, experts: ExpertConfig) -> Result<Self, ImportError> {
         let count = fields.take_size_or("n_group", experts.count, 1)?;
         let active = fields.take_size_or("topk_group", count, 1)?;
         if active == count {
-            return Ok(Self {
-                count: 1,
-                active: 1,
-            });
+            return Ok(Self::ONE);
         }
         let groups = Self { count, active };
         let shape = Experts::new(experts.count as u32, experts.active as u32, true, 1);

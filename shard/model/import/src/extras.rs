@@ -1,6 +1,7 @@
 //! Defines the settings of a [`DecoderSpec`] that only newer decoder families have.
 
 use super::heads::{LatentSpec, StoredHeads};
+use super::layout::ExpertLayout;
 use super::slices::Part;
 use super::{ClampedSwiglu, DecoderSpec, ExpertConfig};
 
@@ -32,6 +33,14 @@ pub struct Extras {
     pub second_rope: Option<SecondRope>,
     /// See [`DecoderSpec::has_sinks`].
     pub has_sinks: bool,
+    /// Whether only the layers with a window have those sinks.
+    pub(crate) sinks_need_window: bool,
+    /// Factor on the values of attention.
+    #[doc(hidden)]
+    pub value_scale: f64,
+    /// How each transformer layer stores its experts. Empty if all do so as the family's layout says.
+    #[doc(hidden)]
+    pub stored_experts: Vec<ExpertLayout>,
     /// See [`DecoderSpec::clamped_swiglu`].
     pub clamped_swiglu: Option<ClampedSwiglu>,
     /// See [`DecoderSpec::bias_channel`].
@@ -62,6 +71,9 @@ impl Default for Extras {
             logit_scale: 1.0,
             second_rope: None,
             has_sinks: false,
+            sinks_need_window: false,
+            value_scale: 1.0,
+            stored_experts: Vec::new(),
             clamped_swiglu: None,
             bias_channel: None,
             parts: Vec::new(),
@@ -100,6 +112,13 @@ impl DecoderSpec {
     #[must_use]
     pub fn has_sinks(&self) -> bool {
         self.extras.has_sinks
+    }
+
+    /// Returns whether layer `l` has attention with sinks.
+    #[doc(hidden)]
+    pub fn layer_has_sinks(&self, l: usize) -> bool {
+        let has_window = matches!(self.windows.get(l), Some(Some(_)));
+        self.has_sinks() && self.has_attention(l) && (has_window || !self.extras.sinks_need_window)
     }
 
     /// Returns the experts' activation, if it replaces [`activation`](Self::activation).

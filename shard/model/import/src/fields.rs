@@ -8,7 +8,7 @@
 use super::ImportError;
 use super::config::MAX_DIMENSION;
 use super::error::unsupported_file;
-use super::files::read_json;
+use super::files::{parse_python_json, read_file, read_json};
 use serde_json::{Map, Value};
 use std::path::{Path, PathBuf};
 
@@ -34,6 +34,16 @@ impl Fields {
             prefix: String::new(),
             refusals: Vec::new(),
             map: read_json(file)?,
+        })
+    }
+
+    /// Reads a file that only Python takes for JSON. The fields serve only to explain a refusal.
+    pub(super) fn read_python_json(file: &Path) -> Option<Self> {
+        Some(Self {
+            file: file.to_owned(),
+            prefix: String::new(),
+            refusals: Vec::new(),
+            map: parse_python_json(&read_file(file).ok()?)?,
         })
     }
 

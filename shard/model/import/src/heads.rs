@@ -20,6 +20,9 @@ pub struct StoredHeads {
     pub rotates_neighbours: bool,
     /// Whether the keys' projection also gives the values.
     pub keys_are_values: bool,
+    /// Channels of a value head, unless the model has latents.
+    #[doc(hidden)]
+    pub value_dim: usize,
 }
 
 impl StoredHeads {
@@ -31,6 +34,7 @@ impl StoredHeads {
             rotary: 0..dim,
             rotates_neighbours: false,
             keys_are_values: false,
+            value_dim: dim,
         }
     }
 

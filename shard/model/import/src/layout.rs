@@ -7,6 +7,9 @@
 pub struct Layout {
     /// Whether `qkv_proj` holds the queries, keys and values.
     pub has_fused_qkv: bool,
+    /// Whether `self_attn.indexer` may hold tensors that choose keys, which are left out.
+    #[doc(hidden)]
+    pub has_indexer: bool,
     /// Whether `attention_bias` also gives the output projection a bias.
     pub has_output_bias: bool,
     /// Whether a rotary pair is two neighbouring channels, rather than one from each half.
@@ -30,6 +33,7 @@ impl Layout {
     /// Llama's names, and the most common ones for what Llama lacks.
     pub const LLAMA: Self = Self {
         has_fused_qkv: false,
+        has_indexer: false,
         has_output_bias: true,
         rotates_neighbours: false,
         qk_norm_follows_rotation: false,
@@ -42,7 +46,7 @@ impl Layout {
 }
 
 /// The tensors of a gated feed-forward block.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DenseLayout {
     /// The module that contains the matrices.
@@ -62,7 +66,7 @@ impl DenseLayout {
 }
 
 /// The tensors of a layer's routed experts.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExpertLayout {
     /// Each expert has three matrices, and its index follows the block's name.
     Separate(DenseLayout),

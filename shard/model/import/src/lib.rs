@@ -12,6 +12,8 @@
 //! `obelysk-sdk`.
 #![deny(unsafe_code)]
 
+#[doc(hidden)]
+pub mod adapter;
 mod byte_source;
 pub mod chat;
 mod classifier;
@@ -31,10 +33,13 @@ pub mod layout;
 pub mod multimodal;
 pub mod names;
 pub mod preset;
-mod quantised;
+#[doc(hidden)]
+pub mod quantised;
 mod rope;
 pub mod sentence;
 pub mod slices;
+#[doc(hidden)]
+pub mod spellings;
 mod tokenizer;
 pub mod unpacked;
 mod unsupported;

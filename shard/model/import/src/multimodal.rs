@@ -82,6 +82,10 @@ const WRAPPERS: &[Wrapper] = &[
         adapt: qwen3_vl,
         ..Wrapper::new("qwen3_vl", "Qwen3VL", "qwen3")
     },
+    Wrapper {
+        adapt: qwen3_vl_moe,
+        ..Wrapper::new("qwen3_vl_moe", "Qwen3VLMoe", "qwen3_moe")
+    },
 ];
 
 /// Gemma 3's outer class has the head, and does not cap its logits.
@@ -123,6 +127,26 @@ fn qwen3_vl(text: &mut Fields) {
     text.take("use_sliding_window");
 }
 
+/// This class always renormalises the routing weights.
+fn qwen3_vl_moe(text: &mut Fields) {
+    qwen3_vl(text);
+    text.set("norm_topk_prob", json!(true));
+    if !text.has("num_local_experts") {
+        text.set_default("num_experts", json!(60));
+    }
+    for (name, default) in [
+        ("intermediate_size", 5632),
+        ("moe_intermediate_size", 1408),
+        ("num_attention_heads", 16),
+        ("num_key_value_heads", 16),
+        ("num_experts_per_tok", 4),
+    ] {
+        if !text.has(name) {
+            text.set(name, json!(default));
+        }
+    }
+}
+
 /// Settings of the whole checkpoint that take precedence over the text model's.
 const OUTER_SETTINGS: [&str; 4] = [
     "quantization_config",
@@ -136,7 +160,10 @@ const OUTER_SETTINGS: [&str; 4] = [
 /// # Errors
 /// Fails if `config.json` cannot be read.
 pub fn omits_vision_tower(folder: &Path) -> Result<bool, ImportError> {
-    Ok(find_wrapper(&Fields::read(&folder.join("config.json"))?).is_some())
+    let fields = Fields::read(&folder.join("config.json"))?;
+    // MiMo-V2.5 has one class, with or without its encoders.
+    let is_mimo = fields.peek("model_type") == "mimo_v2" && fields.has("vision_config");
+    Ok(is_mimo || find_wrapper(&fields).is_some())
 }
 
 fn find_wrapper(fields: &Fields) -> Option<&'static Wrapper> {
@@ -198,6 +225,8 @@ pub fn is_vision_tensor(stored: &str) -> bool {
         "vision_embedder.",
         "visual.",
         "audio_tower.",
+        "audio_encoder.",
+        "speech_embeddings.",
         "multi_modal_projector.",
         "connector.",
         "embed_vision.",

@@ -31,6 +31,13 @@ pub fn canonical_name(stored: &str) -> String {
     missing_prefix.map_or_else(|| name.to_owned(), |(prefix, _)| format!("{prefix}{name}"))
 }
 
+/// Returns whether a float matrix of this canonical name is stored as `[inputs, outputs]`, as in
+/// GPT-2's layers.
+#[doc(hidden)]
+pub fn is_stored_by_input(name: &str) -> bool {
+    name.starts_with("transformer.h.")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -114,6 +114,7 @@ impl DecoderSpec {
     #[must_use]
     pub fn layer_config(&self, l: usize) -> Self {
         let mut config = self.clone();
+        config.extras.has_sinks = self.layer_has_sinks(l);
         let Some(part) = self.part(l) else {
             return config;
         };
@@ -125,7 +126,6 @@ impl DecoderSpec {
         config.qk_norm &= has_attention && (is_rotated || !self.layout().qk_norm_follows_rotation);
         config.extras.latents = self.extras.latents.filter(|_| has_attention);
         config.extras.experts = self.experts().filter(|_| part.block == Block::Experts);
-        config.extras.has_sinks &= has_attention;
         config
     }
 

@@ -197,6 +197,11 @@ impl TextTokenizer {
             .map_err(|e| ImportError::Tokenizer(e.to_string()))
     }
 
+    /// Returns the number of tokens, including added ones.
+    pub(crate) fn token_count(&self) -> usize {
+        self.inner.get_vocab_size(true)
+    }
+
     /// Returns the bytes of `tokenizer.json`, to be stored next to a quantised model.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {

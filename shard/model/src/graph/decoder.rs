@@ -13,6 +13,7 @@ mod heads;
 mod latents;
 mod layer_scalars;
 mod layout;
+mod spellings;
 
 use crate::import::{ByteRange, DecoderSpec, ImportError, ImportedModel, ModelConfig, TensorStore};
 use dense_block::DenseBlockTensors;
@@ -103,6 +104,7 @@ impl FloatLayer {
     /// Folds the constant factors of layer `l` into its weights.
     fn fold_multipliers(&mut self, config: &DecoderSpec, l: usize) {
         scale(&mut self.o, config.branch_scale());
+        scale(&mut self.o, config.extras.value_scale);
         scale(&mut self.down, config.branch_scale());
         scale(
             self.o_bias.as_deref_mut().unwrap_or_default(),
@@ -179,18 +181,17 @@ impl FloatDecoder {
     /// # Errors
     /// As [`Self::build`].
     pub fn from_parts(config: &DecoderSpec, tensors: &TensorStore) -> Result<Self, ImportError> {
+        let (config, tensors) = spellings::resolve(config, tensors);
         let layout::OuterTensors {
             embed,
             positions,
             norm,
             norm_bias,
             head,
-        } = layout::outer_tensors(config);
+        } = layout::outer_tensors(&config);
         let layers: Vec<_> = (0..config.layers)
-            .map(|l| layout::layer(config, l, tensors))
+            .map(|l| layout::layer(&config, l, &tensors))
             .collect();
-        let config = config.clone();
-        let tensors = tensors.clone();
         let mut graph = Self {
             config,
             embed,
@@ -417,6 +418,7 @@ impl FloatDecoder {
             .flat_map(|name| self.tensors.ranges(name))
             .collect();
         ranges.sort_by(|a, b| (&a.file, a.bytes.start).cmp(&(&b.file, b.bytes.start)));
+        ranges.dedup();
         ranges
     }
 
@@ -509,7 +511,11 @@ impl FloatDecoder {
             let is_derivable = is_mask
                 || name.ends_with("rotary_emb.inv_freq")
                 || (self.config.tied && name == "lm_head.weight");
-            if !is_derivable && !self.is_draft_tensor(name) && !self.is_zero_output_bias(name)? {
+            if !is_derivable
+                && !self.is_draft_tensor(name)
+                && !self.is_zero_output_bias(name)?
+                && !self.is_dispensable(name)?
+            {
                 return Err(ImportError::UnusedTensor(name.to_owned()));
             }
         }

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::panic::RefUnwindSafe;
 
 /// Number of values that are decoded at a time, unless one row has more.
-const CHUNK_VALUES: usize = 1 << 18;
+pub(super) const CHUNK_VALUES: usize = 1 << 18;
 
 /// A tensor that is decoded when it is read.
 pub(super) trait EncodedTensor: Debug + Send + Sync + RefUnwindSafe {

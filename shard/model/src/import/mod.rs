@@ -4,14 +4,16 @@
 //! The folder's settings and tokenizer are read by [`obelysk_import`], whose types are re-exported
 //! here. This module has the parts that loop over a checkpoint's bytes, and so must be optimised.
 
+#[doc(hidden)]
+pub mod adapter;
 mod byte_source;
 mod classifier;
 mod encoded;
 pub mod file;
-mod fp8;
 mod gguf;
 mod mxfp4;
 mod onnx;
+mod scaled;
 mod shards;
 mod tensors;
 
@@ -28,11 +30,11 @@ pub use tensors::{FloatTensor, TensorStore};
 pub use crate::compat::import::*;
 
 pub(crate) use obelysk_import::{
-    ExpertGroups, encoders, heads, layout, read_config_and_tokenizer, slices,
+    ExpertGroups, encoders, heads, layout, quantised, read_config_and_tokenizer, slices, spellings,
 };
 pub(crate) use tensors::Region;
 
-use obelysk_import::error::{self, ADAPTER_FILE, ADAPTER_HINT, detect_wrong_format};
+use obelysk_import::error::{self, detect_wrong_format};
 use std::path::Path;
 
 /// A model as published, in floats.
@@ -51,16 +53,19 @@ pub struct ImportedModel {
 /// # Errors
 /// See [`ImportError`].
 pub fn import_model(folder: &Path) -> Result<ImportedModel, ImportError> {
-    if folder.join(ADAPTER_FILE).is_file() {
-        return Err(ImportError::OtherWeights {
-            folder: folder.to_owned(),
-            found: ADAPTER_HINT.to_owned(),
-        });
+    if adapter::is_adapter(folder) {
+        let problem = "holds an adapter (adapter_config.json), and not a whole model; give it to \
+                       `obelysk model register`, or merge it first with peft's `merge_and_unload`";
+        return Err(error::unsupported_file(folder, problem));
     }
     let (config, tokenizer) = read_config_and_tokenizer(folder)?;
+    let mut tensors = TensorStore::read(folder)?;
+    if adapter::is_merged(folder) {
+        adapter::merge(folder, &config, &mut tensors)?;
+    }
     Ok(ImportedModel {
         config,
-        tensors: TensorStore::read(folder)?,
+        tensors,
         tokenizer,
     })
 }

@@ -112,7 +112,7 @@ fn unindexed_files(folder: &Path) -> Result<Vec<PathBuf>, ImportError> {
     }
 }
 
-fn read_local_header(path: &Path) -> Result<Header, ImportError> {
+pub(super) fn read_local_header(path: &Path) -> Result<Header, ImportError> {
     let size = path
         .metadata()
         .map_err(|source| ImportError::File {

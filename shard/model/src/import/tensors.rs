@@ -6,7 +6,8 @@
 use super::byte_source::{ByteRange, WeightFile};
 use super::encoded::EncodedTensor;
 use super::shards::{self, Header};
-use super::{ByteSource, ImportError, file, fp8, mxfp4};
+use super::{ByteSource, ImportError, file, mxfp4, scaled};
+use obelysk_import::quantised::WeightEncoding;
 use obelysk_import::{multimodal, names};
 use safetensors::Dtype;
 use std::collections::BTreeMap;
@@ -42,7 +43,7 @@ impl Region {
 }
 
 /// The location of a tensor in a safetensors file.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct StoredTensor {
     pub name: String,
     pub file: WeightFile,
@@ -101,12 +102,12 @@ impl TensorStore {
             Err(error @ ImportError::OtherWeights { .. }) => {
                 file::read_tensors(folder).unwrap_or(Err(error))
             }
-            headers => Self::from_headers(headers?),
+            headers => Self::from_headers(headers?, &WeightEncoding::read(folder)?),
         }
     }
 
     /// Opens the safetensors files that `source` serves. `files` gives the name and size of each.
-    /// Only their headers are read.
+    /// Only their headers are read. Packed integers also need the model's settings, and are refused.
     ///
     /// # Errors
     /// Fails if a header cannot be read or does not match its file's size, or if two files contain
@@ -115,10 +116,22 @@ impl TensorStore {
         source: Arc<dyn ByteSource>,
         files: &BTreeMap<String, u64>,
     ) -> Result<Self, ImportError> {
+        Self::from_encoded_source(source, files, &WeightEncoding::default())
+    }
+
+    /// Like [`Self::from_source`], for weights in this encoding.
+    pub(crate) fn from_encoded_source(
+        source: Arc<dyn ByteSource>,
+        files: &BTreeMap<String, u64>,
+        encoding: &WeightEncoding,
+    ) -> Result<Self, ImportError> {
         let header = |(name, &size): (&String, &u64)| {
             shards::read_header(WeightFile::from_source(name, source.clone()), size)
         };
-        Self::from_headers(files.iter().map(header).collect::<Result<_, _>>()?)
+        Self::from_headers(
+            files.iter().map(header).collect::<Result<_, _>>()?,
+            encoding,
+        )
     }
 
     /// Returns the byte ranges that reading a tensor needs.
@@ -129,9 +142,11 @@ impl TensorStore {
         }
     }
 
-    fn from_headers(headers: Vec<Header>) -> Result<Self, ImportError> {
+    pub(super) fn from_headers(
+        headers: Vec<Header>,
+        encoding: &WeightEncoding,
+    ) -> Result<Self, ImportError> {
         let mut store = BTreeMap::new();
-        let mut fp8_weights = Vec::new();
         let mut is_multimodal = false;
         for Header {
             file,
@@ -142,15 +157,6 @@ impl TensorStore {
             for (name, info) in tensors {
                 is_multimodal |= multimodal::marks_multimodal(&name);
                 let start = data_start + info.data_offsets.0 as u64;
-                if matches!(info.dtype, Dtype::F8_E4M3 | Dtype::F8_E5M2) {
-                    fp8_weights.push(StoredTensor {
-                        name: names::canonical_name(&name),
-                        file: file.clone(),
-                        start,
-                        dtype: info.dtype,
-                        shape: info.shape.clone(),
-                    });
-                }
                 let entry = Entry::Stored {
                     file: file.clone(),
                     start,
@@ -170,10 +176,10 @@ impl TensorStore {
             }
         }
         let mut store = Self(store);
-        fp8::attach_scales(&mut store, fp8_weights)?;
         if is_multimodal {
             store.remove_if(multimodal::is_vision_tensor);
         }
+        scaled::attach_scales(&mut store, encoding)?;
         mxfp4::attach_scales(&mut store)?;
         Ok(store)
     }
@@ -302,6 +308,35 @@ impl TensorStore {
         self.0.contains_key(name)
     }
 
+    /// Returns the shape of a tensor, if it exists.
+    pub(crate) fn shape(&self, name: &str) -> Option<&[usize]> {
+        Some(match self.0.get(name)? {
+            Entry::Memory(tensor) => &tensor.shape,
+            Entry::Encoded(tensor) => tensor.shape(),
+            Entry::Stored { shape, .. } => shape,
+        })
+    }
+
+    /// Gives the tensor `name`, if it exists, the second name `copy`.
+    pub(super) fn duplicate(&mut self, name: &str, copy: &str) {
+        if let Some(entry) = self.0.get(name).cloned() {
+            self.0.insert(copy.to_owned(), entry);
+        }
+    }
+
+    /// Renames each tensor for which `new_name` gives a name that is free.
+    pub(crate) fn rename(&mut self, new_name: impl Fn(&str) -> Option<String>) {
+        let pairs = self
+            .names()
+            .filter_map(|name| Some((name.to_owned(), new_name(name)?)));
+        for (old, new) in pairs.collect::<Vec<_>>() {
+            if !self.contains(&new) {
+                self.duplicate(&old, &new);
+                self.0.remove(&old);
+            }
+        }
+    }
+
     /// Adds or replaces a tensor.
     pub fn insert(&mut self, name: &str, tensor: FloatTensor) {
         self.0.insert(name.to_owned(), Entry::Memory(tensor));
@@ -334,6 +369,11 @@ impl TensorStore {
     /// Moves one tensor into a store of its own.
     pub(super) fn split_off(&mut self, name: &str) -> Self {
         Self(self.0.remove_entry(name).into_iter().collect())
+    }
+
+    /// Adds or replaces the tensors of another store.
+    pub(super) fn extend(&mut self, other: Self) {
+        self.0.extend(other.0);
     }
 
     /// Removes the tensors whose names satisfy `condition`.

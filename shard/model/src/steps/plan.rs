@@ -7,7 +7,10 @@ use crate::bounds::NORM_EPS_MIN;
 use crate::check::{CheckError, Checker};
 use crate::fidelity::{self, DecoderFidelity, FidelityError};
 use crate::graph::FloatError;
-use crate::import::{self, DecoderSpec, ImportError, ModelConfig, TextTokenizer};
+use crate::import::quantised::WeightEncoding;
+use crate::import::{
+    self, ByteSource, DecoderSpec, ImportError, ModelConfig, TensorStore, TextTokenizer,
+};
 use crate::manifest::{self, FileEntry, Texts};
 use crate::quantise::int16::{
     self, CALIBRATION_SEQUENCE_TOKENS, LayerCalibration, MAX_CALIBRATION_SEQUENCES, Rotation,
@@ -15,7 +18,9 @@ use crate::quantise::int16::{
 use crate::quantise::{self, QuantiseError, QuantiseOptions};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, SectionError, Sections};
 use obelysk_protocol::circuit::encode::{MAX_LAYERS, encode};
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 
 /// Largest number of test-text chunks used to measure a model's fidelity: 11,264 tokens.
 pub const MAX_TEST_CHUNKS: usize = 44;
@@ -171,7 +176,7 @@ pub struct Plan {
     pub(super) options: QuantiseOptions,
     texts: Texts,
     /// The format that the weights are dequantised from, if any.
-    source_format: Option<String>,
+    encoding: WeightEncoding,
     /// Whether the checkpoint has a vision tower, which is left out.
     omits_vision_tower: bool,
     /// The largest number of weights in a slice, unless it is the default.
@@ -245,7 +250,7 @@ impl Plan {
             tokenizer,
             options: options.clone(),
             texts,
-            source_format: import::dequantised_from(folder)?,
+            encoding: WeightEncoding::read(folder)?,
             omits_vision_tower: import::omits_vision_tower(folder)?,
             layout,
             digest: [0; 32],
@@ -258,6 +263,19 @@ impl Plan {
             test_chunks,
         }
         .with_new_digest())
+    }
+
+    /// Like [`TensorStore::from_source`], for weights in the encoding that this model declares.
+    ///
+    /// # Errors
+    /// As that function. Also fails if the tensors do not suit the encoding.
+    #[doc(hidden)]
+    pub fn open_tensors(
+        &self,
+        source: Arc<dyn ByteSource>,
+        files: &BTreeMap<String, u64>,
+    ) -> Result<TensorStore, ImportError> {
+        TensorStore::from_encoded_source(source, files, &self.encoding)
     }
 
     /// Measures fidelity on the full test text even if the model is large. This changes the report,
@@ -596,7 +614,7 @@ impl Plan {
         int16::set_logit_cap(&mut model, head.logit_cap);
         let fidelity = totals.report()?;
         let report = fidelity::stored_report(&fidelity);
-        let mut report = fidelity::with_source_format(report, self.source_format.as_deref());
+        let mut report = fidelity::with_source_format(report, self.encoding.name.as_deref());
         if self.omits_vision_tower {
             report["omits_vision_tower"] = true.into();
         }

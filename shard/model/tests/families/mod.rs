@@ -1,6 +1,8 @@
 //! Tests the import of the decoder families against `transformers`, and their refusals.
 //! `tests/transformers/families.py` writes the reference data in this folder.
 
+mod spellings;
+
 use crate::decoder_import::{edit_json, import_and_build, rewrite_tensors};
 use obelysk_model::graph::decoder_forward::{Stage, forward};
 use obelysk_model::import::{ImportError, decoder_architectures, omits_vision_tower};
@@ -17,6 +19,47 @@ struct Case {
     configs: Vec<Value>,
     ids: Vec<u32>,
     logits: Vec<f32>,
+}
+
+impl Case {
+    /// Returns the first case with these weights.
+    fn named(weights: &str) -> Self {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("families/cases.jsonl");
+        let text = std::fs::read_to_string(path).unwrap();
+        let line = text
+            .lines()
+            .find(|line| line.contains(&format!("\"weights\": \"{weights}\"")));
+        serde_json::from_str(line.unwrap()).unwrap()
+    }
+
+    /// Writes the checkpoint with its first configuration.
+    fn write(&self) -> TempDir {
+        let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
+        let folder = tempfile::tempdir().unwrap();
+        let path = |name: &str| folder.path().join(name);
+        let weights = tests.join(format!("families/{}.safetensors", self.weights));
+        std::fs::copy(weights, path("model.safetensors")).unwrap();
+        std::fs::copy(
+            tests.join("quantised/tokenizer.json"),
+            path("tokenizer.json"),
+        )
+        .unwrap();
+        std::fs::write(path("config.json"), self.configs[0].to_string()).unwrap();
+        folder
+    }
+
+    fn assert_logits(&self, folder: &Path) {
+        let (_, graph) = import_and_build(folder).unwrap();
+        let logits = forward(&graph, &self.ids, &mut |_, _, _, _| ()).unwrap();
+        let last = &logits[logits.len() - graph.config.vocab..];
+        for (ours, theirs) in last.iter().zip(&self.logits) {
+            assert!(
+                (ours - theirs).abs() < 2e-5,
+                "{ours}, {theirs}: {}",
+                self.weights
+            );
+        }
+    }
 }
 
 pub fn write_model(variant: Variant) -> TempDir {
@@ -57,8 +100,9 @@ fn logits_match_transformers() {
             }
         }
     }
-    // `decoder_float.rs` compares these with candle or with their published formulas.
-    let older = ["Gemma2ForCausalLM", "GPT2LMHeadModel"];
+    // `decoder_float.rs` compares the first two with candle or with their published formulas.
+    // `transformers` lacks the last, which `spellings.rs` compares with MiMo-V2-Flash.
+    let older = ["Gemma2ForCausalLM", "GPT2LMHeadModel", "MiMoV2ForCausalLM"];
     assert_eq!(untested, older, "add a case to families.py");
 }
 
@@ -206,9 +250,9 @@ fn a_refusal_lists_everything_that_is_missing() {
             ["linear attention", "convolution", "a gate on attention"],
         ),
     ] {
-        config["quantization_config"] = json!({ "quant_method": "awq" });
+        config["quantization_config"] = json!({ "quant_method": "hqq" });
         std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
-        for phrase in phrases.into_iter().chain(["awq"]) {
+        for phrase in phrases.into_iter().chain(["hqq"]) {
             assert_refused(folder.path(), phrase);
         }
     }

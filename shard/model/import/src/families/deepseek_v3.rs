@@ -104,6 +104,17 @@ pub(super) fn read_experts(
     defaults: ExpertConfig,
     dense: impl Fn(usize) -> Option<usize>,
 ) -> Result<DecoderSpec, ImportError> {
+    require_sigmoid_routing(fields)?;
+    let shared = fields.take_size_or("n_shared_experts", MAX_DIMENSION / config.ffn, 1)?;
+    config.extras.expert_scale = fields.take_multiplier("routed_scaling_factor")?;
+    let mut experts = defaults.read_named(fields, "n_routed_experts")?;
+    experts.sigmoid_groups = Some(ExpertGroups::read(fields, experts)?);
+    config.extras.experts = Some(experts);
+    Ok(config.with_blocks(dense, shared * config.ffn))
+}
+
+/// Refuses any routing but by biased sigmoids, with weights of a fixed sum.
+pub(super) fn require_sigmoid_routing(fields: &mut Fields) -> Result<(), ImportError> {
     // `transformers` ignores these three, but the publishers' own code does not.
     fields.require("scoring_func", &json!("sigmoid"), "sigmoid");
     fields.require("topk_method", &json!("noaux_tc"), "noaux_tc");
@@ -115,10 +126,22 @@ pub(super) fn read_experts(
             "true: routing weights with a fixed sum",
         );
     }
-    let shared = fields.take_size_or("n_shared_experts", MAX_DIMENSION / config.ffn, 1)?;
-    config.extras.expert_scale = fields.take_multiplier("routed_scaling_factor")?;
-    let mut experts = defaults.read_named(fields, "n_routed_experts")?;
-    experts.sigmoid_groups = Some(ExpertGroups::read(fields, experts)?);
-    config.extras.experts = Some(experts);
-    Ok(config.with_blocks(dense, shared * config.ffn))
+    Ok(())
+}
+
+/// Returns whether each layer is dense: as listed, or else the first ones, `default_count` of them
+/// unless the configuration has their number.
+pub(super) fn read_dense_layers(
+    fields: &mut Fields,
+    layers: usize,
+    default_count: usize,
+) -> Result<Vec<bool>, ImportError> {
+    let count = fields.take_count("first_k_dense_replace", default_count)?;
+    let listed = fields.take_layer_kinds(
+        "mlp_layer_types",
+        layers,
+        ["sparse", "dense"],
+        "dense or sparse for each layer",
+    )?;
+    Ok(listed.unwrap_or_else(|| (0..layers).map(|l| l < count).collect()))
 }

@@ -35,18 +35,9 @@ fn read(family: &Family, fields: &mut Fields) -> Result<DecoderSpec, ImportError
     };
     let config = deepseek_v3::read_attention(family, fields, sizes)?;
     let inner = fields.take_size_or("intermediate_size", MAX_DIMENSION, 10_240)?;
-    let supported = "dense or sparse for each layer";
-    let listed = fields.take_layer_kinds(
-        "mlp_layer_types",
-        config.layers,
-        ["sparse", "dense"],
-        supported,
-    )?;
-    let dense = |l: usize| {
-        listed
-            .as_ref()
-            .map_or(l == 0, |is_dense| is_dense[l])
-            .then_some(inner)
-    };
+    // The class does not read this number.
+    fields.take("first_k_dense_replace");
+    let is_dense = deepseek_v3::read_dense_layers(fields, config.layers, 1)?;
+    let dense = |l: usize| is_dense[l].then_some(inner);
     deepseek_v3::read_experts(config, fields, ExpertConfig::new(64, 4, true), dense)
 }

@@ -2,6 +2,7 @@
 //! class, the names of its tensors, and a function that reads its own settings.
 
 mod deepseek_v3;
+mod deepseek_v32;
 mod ernie4_5;
 mod gemma;
 mod gemma2;
@@ -12,13 +13,18 @@ mod glm;
 mod glm4;
 mod glm4_moe;
 mod glm4_moe_lite;
+mod glm_moe_dsa;
 mod gpt2;
 mod gpt_oss;
 mod granite;
 mod granite_moe;
+mod granite_moe_hybrid;
 mod granite_moe_shared;
+mod hy_v3;
 mod llama;
 mod llama4;
+mod mimo_v2;
+mod minimax_m2;
 mod ministral;
 mod ministral3;
 mod mistral;
@@ -38,6 +44,7 @@ use super::{DecoderSpec, ImportError, unsupported};
 /// Every supported decoder family.
 const FAMILIES: &[Family] = &[
     deepseek_v3::FAMILY,
+    deepseek_v32::FAMILY,
     ernie4_5::FAMILY,
     gemma::FAMILY,
     gemma2::FAMILY,
@@ -48,13 +55,19 @@ const FAMILIES: &[Family] = &[
     glm4::FAMILY,
     glm4_moe::FAMILY,
     glm4_moe_lite::FAMILY,
+    glm_moe_dsa::FAMILY,
     gpt2::FAMILY,
     gpt_oss::FAMILY,
     granite::FAMILY,
     granite_moe::FAMILY,
+    granite_moe_hybrid::FAMILY,
     granite_moe_shared::FAMILY,
+    hy_v3::FAMILY,
     llama::FAMILY,
     llama4::FAMILY,
+    mimo_v2::FLASH,
+    mimo_v2::FAMILY,
+    minimax_m2::FAMILY,
     ministral::FAMILY,
     ministral3::FAMILY,
     mistral::FAMILY,
@@ -124,7 +137,12 @@ impl Family {
     pub fn detect(fields: &mut Fields) -> Result<&'static Self, ImportError> {
         let model_type = fields
             .take_string("model_type")?
-            .filter(|name| !name.is_empty());
+            .filter(|name| !name.is_empty())
+            // Kimi K2 has DeepSeek-V3's class, under a model type of its own.
+            .map(|name| match name.as_str() {
+                "kimi_k2" => deepseek_v3::FAMILY.model_type.to_owned(),
+                _ => name,
+            });
         let architecture = fields
             .take_strings("architectures")?
             .and_then(|list| list.into_iter().next());

@@ -4,7 +4,7 @@ use super::error::{FetchError, io_error_at};
 use crate::sentence::{
     MODULES_FILE, PIPELINE_CONFIG as SENTENCES, TRANSFORMER_CONFIG, module_folders,
 };
-use crate::{ADAPTER_FILE, ADAPTER_HINT, unsupported_weights_hint};
+use crate::{ADAPTER_FILE, adapter, unsupported_weights_hint};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
@@ -135,11 +135,11 @@ impl IndexFiles {
 /// Returns the sorted names of the files to fetch out of `names`: the model's metadata files and
 /// its weights. Weights are chosen in the same order as in `transformers`: `model.safetensors`,
 /// else the shards in the index, else all other safetensors files. Many repositories contain their
-/// weights twice; only one copy is selected.
+/// weights twice; only one copy is selected. An adapter takes precedence over a model beside it,
+/// as in `transformers`.
 ///
 /// # Errors
-/// Fails if shards, the weights or the config are missing, or if the repository is an adapter,
-/// which needs a base model.
+/// Fails if shards, the weights or the config are missing.
 pub fn select_files(
     model: &str,
     names: &[String],
@@ -150,9 +150,6 @@ pub fn select_files(
         model: model.to_owned(),
         found,
     };
-    if has_file(ADAPTER_FILE) {
-        return Err(other_weights(ADAPTER_HINT.to_owned()));
-    }
     let module_folders = index_files
         .modules
         .as_deref()
@@ -166,6 +163,14 @@ pub fn select_files(
     let mut selected: BTreeSet<String> = metadata
         .filter(|name| has_file(name) && !name.contains(".."))
         .collect();
+    if has_file(ADAPTER_FILE) {
+        if !has_file(adapter::WEIGHTS_FILE) {
+            return Err(other_weights(adapter::NO_WEIGHTS_HINT.to_owned()));
+        }
+        selected.retain(|name| ![CONFIG, INDEX].contains(&name.as_str()));
+        selected.extend([ADAPTER_FILE, adapter::WEIGHTS_FILE].map(str::to_owned));
+        return Ok(selected.into_iter().collect());
+    }
     let weights: BTreeSet<String> = match &index_files.index {
         _ if has_file(SINGLE_WEIGHTS_FILE) => BTreeSet::from([SINGLE_WEIGHTS_FILE.to_owned()]),
         Some(bytes) => shard_names(model, bytes)?,
@@ -437,13 +442,13 @@ mod tests {
             (&["model-q4.gguf"], "model-q4.gguf safetensors"),
             (&["config.json", "tf_model.h5"], "tf_model.h5 safetensors"),
             (
-                &["adapter_config.json", "adapter_model.safetensors"],
-                "adapter merge_and_unload",
+                &["adapter_config.json", "adapter_model.bin"],
+                "adapter_model.safetensors pickled",
             ),
             // `transformers` would load the base model that the adapter names.
             (
                 &["adapter_config.json", "config.json", "model.safetensors"],
-                "adapter merge_and_unload",
+                "adapter_model.safetensors",
             ),
         ] {
             let text = select(list, None).unwrap_err().to_string();

@@ -104,8 +104,8 @@ pub fn is_weights(name: &str) -> bool {
     name.ends_with(".safetensors")
 }
 
-/// Checks that the metadata files in `folder` describe a model that can be imported. The weights
-/// need not be present.
+/// Checks that the metadata files in `folder` describe a model or an adapter that can be imported.
+/// The weights need not be present.
 pub fn check_importable(model: &str, folder: &Path) -> Result<(), FetchError> {
     let unusable = |source| FetchError::Unusable {
         model: model.to_owned(),
@@ -122,6 +122,10 @@ pub fn check_importable(model: &str, folder: &Path) -> Result<(), FetchError> {
                 found,
             }));
         }
+    }
+    if crate::adapter::is_adapter(folder) {
+        let config = crate::adapter::AdapterConfig::read(&folder.join(crate::ADAPTER_FILE));
+        return config.map(drop).map_err(unusable);
     }
     read_config_and_tokenizer(folder)
         .map(drop)

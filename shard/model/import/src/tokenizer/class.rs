@@ -24,8 +24,11 @@ const ALWAYS_GENERIC: &[&str] = &[
     "glm4_moe_lite",
     "granite",
     "granitemoe",
+    "granitemoehybrid",
     "granitemoeshared",
     "llava",
+    "mimo_v2_flash",
+    "minimax_m2",
     "ministral",
     "ministral3",
     "mistral",
@@ -78,6 +81,7 @@ impl TokenizerClass {
             (Some("qwen3" | "qwen3_moe" | "qwen2_vl" | "qwen2_5_vl" | "qwen3_vl"), None) => {
                 Self::Qwen2
             }
+            (Some("qwen3_vl_moe"), None) => Self::Qwen2,
             (Some("bert"), None) => Self::Bert,
             (Some("gpt2"), None) => Self::Gpt2,
             (Some("gemma" | "gemma2" | "gemma3" | "gemma3_text"), None) => Self::Gemma,

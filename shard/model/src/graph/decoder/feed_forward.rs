@@ -125,12 +125,16 @@ impl FloatDecoder {
         let constant = swiglu.constant_input();
         let mut gate = Vec::new();
         let mut up = Vec::new();
-        for expert in self
-            .read(&tensors.gate_and_up)?
-            .as_chunks()
-            .0
-            .chunks_exact(bias_channel)
-        {
+        let read_all = |tensors: &[TensorRef]| -> Result<Vec<Vec<f32>>, ImportError> {
+            tensors.iter().map(|tensor| self.read(tensor)).collect()
+        };
+        let pairs: Vec<[f32; 2]> = match &*read_all(&tensors.gate_and_up)? {
+            [stacked] => stacked.as_chunks().0.to_vec(),
+            separate => (separate.as_chunks().0.iter())
+                .flat_map(|[gate, up]| gate.iter().zip(up).map(|(&gate, &up)| [gate, up]))
+                .collect(),
+        };
+        for expert in pairs.chunks_exact(bias_channel) {
             for channel in part.channels.clone() {
                 let [gate_bias, up_bias] = match expert.get(channel) {
                     Some(&[gate_bias, up_bias]) => [gate_bias, up_bias + 1.0],
@@ -145,7 +149,7 @@ impl FloatDecoder {
         if part.channels.contains(&bias_channel) {
             let product = swiglu.gate(constant.into()) as f32 * constant;
             let rows = weights.down.chunks_exact_mut(part.channels.len());
-            for (row, bias) in rows.zip(self.read(&tensors.down)?) {
+            for (row, bias) in rows.zip(read_all(&tensors.down)?.concat()) {
                 row[bias_channel - part.channels.start] = bias / product;
             }
         }

@@ -31,10 +31,10 @@ impl MatrixRef {
 
 /// Locations of the biases of gpt-oss's experts.
 pub(super) struct BiasTensors {
-    /// `[experts, 2 * inner]`, with gate and up alternating.
-    pub gate_and_up: TensorRef,
-    /// `[experts, d]`.
-    pub down: TensorRef,
+    /// `[experts, 2 * inner]`, with gate and up alternating; or each expert's gate and up, `[inner]`.
+    pub gate_and_up: Vec<TensorRef>,
+    /// `[experts, d]`, or each expert's `[d]`.
+    pub down: Vec<TensorRef>,
     /// `[experts]`.
     pub router: TensorRef,
 }
@@ -82,7 +82,8 @@ impl FeedForwardTensors {
                 .map(|_| router("e_score_correction_bias", &[count])),
             ..Self::default()
         };
-        match layout.experts {
+        let stored = config.extras.stored_experts.get(part.layer);
+        match stored.copied().unwrap_or(layout.experts) {
             ExpertLayout::Separate(names) => {
                 let matrices = |name: &str, shape: [usize; 2]| {
                     let own = |e| tensor(&format!("{}.{e}.{name}.weight", names.block), &shape);
@@ -92,10 +93,20 @@ impl FeedForwardTensors {
                         .collect()
                 };
                 let [gate, up, down] = names.matrices;
+                let bias = |e: usize, name: &str, outputs: usize| {
+                    tensor(&format!("{}.{e}.{name}.bias", names.block), &[outputs])
+                };
                 Self {
                     gate: matrices(gate, [inner, width]),
                     up: matrices(up, [inner, width]),
                     down: matrices(down, [width, inner]),
+                    biases: experts.has_biases.then(|| BiasTensors {
+                        gate_and_up: (0..count)
+                            .flat_map(|e| [gate, up].map(|name| bias(e, name, inner)))
+                            .collect(),
+                        down: (0..count).map(|e| bias(e, down, width)).collect(),
+                        router: router("bias", &[count]),
+                    }),
                     ..routing
                 }
             }
@@ -123,8 +134,11 @@ impl FeedForwardTensors {
                     up: unstack(experts, &fused, first_up, step),
                     down: unstack(experts, &stack(down, inner, width), 0, 1),
                     biases: experts.has_biases.then(|| BiasTensors {
-                        gate_and_up: tensor(&format!("{gate_and_up}_bias"), &[count, 2 * inner]),
-                        down: tensor(&format!("{down}_bias"), &[count, width]),
+                        gate_and_up: vec![tensor(
+                            &format!("{gate_and_up}_bias"),
+                            &[count, 2 * inner],
+                        )],
+                        down: vec![tensor(&format!("{down}_bias"), &[count, width])],
                         router: router("bias", &[count]),
                     }),
                     ..routing
@@ -144,7 +158,7 @@ impl FeedForwardTensors {
                 .map(|matrix| matrix.tensor),
         );
         if let Some(biases) = self.biases {
-            tensors.extend([biases.gate_and_up, biases.down, biases.router]);
+            tensors.extend([biases.gate_and_up, biases.down, vec![biases.router]].concat());
         }
         tensors
     }

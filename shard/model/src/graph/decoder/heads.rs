@@ -58,7 +58,7 @@ impl FloatLayer {
         let dim = config
             .extras
             .latents
-            .map_or(stored.dim, |latents| latents.value_dim);
+            .map_or(stored.value_dim, |latents| latents.value_dim);
         let sources: Vec<_> = (0..config.head_dim)
             .map(|c| (c < dim).then_some((c, 1.0)))
             .collect();

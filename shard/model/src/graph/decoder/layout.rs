@@ -176,7 +176,9 @@ pub(super) fn layer(config: &DecoderSpec, l: usize, tensors: &TensorStore) -> De
 /// Returns the location of the attention sinks of layer `l`, if it has any.
 pub(super) fn sinks(config: &DecoderSpec, l: usize) -> Option<TensorRef> {
     let name = part_name(config.transformer_layer(l), "self_attn.sinks");
-    (config.has_sinks() && config.has_attention(l)).then(|| whole_tensor(name, &[config.heads]))
+    config
+        .layer_has_sinks(l)
+        .then(|| whole_tensor(name, &[config.heads]))
 }
 
 /// Returns the name of a layer's tensor in the Llama layout.
@@ -198,6 +200,7 @@ fn llama_layer(config: &DecoderSpec, l: usize) -> DecoderLayerTensors {
     let l = config.transformer_layer(l);
     let query_channels = config.heads * heads.dim;
     let kv_channels = heads.kv_heads * heads.dim;
+    let value_channels = heads.kv_heads * heads.value_dim;
     let part = |name: &str, shape: &[usize]| whole_tensor(part_name(l, name), shape);
     // A fused matrix stacks its parts along the rows.
     let matrix = |name: &str, rows: Range<usize>, total: usize| TensorRef {
@@ -246,12 +249,15 @@ fn llama_layer(config: &DecoderSpec, l: usize) -> DecoderLayerTensors {
         attn_norm: norm("input"),
         q: attention("self_attn.q_proj", query_channels, 0),
         k: attention("self_attn.k_proj", kv_channels, query_channels),
-        v: attention(values, kv_channels, query_channels + kv_channels),
-        o: part("self_attn.o_proj.weight", &[width, query_channels]),
+        v: attention(values, value_channels, query_channels + kv_channels),
+        o: part(
+            "self_attn.o_proj.weight",
+            &[width, config.heads * heads.value_dim],
+        ),
         attn_norm_bias: None,
         q_bias: bias("q", query_channels),
         k_bias: bias("k", kv_channels),
-        v_bias: bias("v", kv_channels),
+        v_bias: bias("v", value_channels),
         o_bias: bias("o", width).filter(|_| layout.has_output_bias),
         q_norm: head_norm("q", query_channels),
         k_norm: head_norm("k", kv_channels),

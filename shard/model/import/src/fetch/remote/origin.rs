@@ -12,7 +12,7 @@ use crate::fetch::files::{
 use crate::fetch::hub::is_below;
 use crate::fetch::repository::{check_importable, is_weights};
 use crate::fetch::{FetchError, Hub};
-use crate::{ADAPTER_FILE, ByteSource, ImportError};
+use crate::{ADAPTER_FILE, ADAPTER_HINT, ByteSource, ImportError};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io::Read as _;
@@ -185,12 +185,20 @@ impl Origin {
                 link: &link,
             }
             .read_small(MAX_METADATA_BYTES);
-            let contents = if name == CONFIG {
-                Some(contents?)
-            } else {
-                none_if_absent(contents)?
+            let contents = match contents {
+                // An adapter needs no `config.json`.
+                Err(RemoteError::Denied { .. })
+                    if name == CONFIG && self.probe(ADAPTER_FILE, Access::Direct).is_ok() =>
+                {
+                    return Err(adapter_error(&self.label).into());
+                }
+                contents if name == CONFIG => Some(contents?),
+                contents => none_if_absent(contents)?,
             };
             if let Some(bytes) = contents {
+                if name == ADAPTER_FILE {
+                    return Err(adapter_error(&self.label).into());
+                }
                 std::fs::write(prepare_path(folder, name)?, bytes).map_err(io_error_at(folder))?;
                 names.push(name.to_owned());
             }
@@ -288,6 +296,14 @@ impl Origin {
     }
 }
 
+/// Refuses an adapter, because nodes read the byte ranges of one checkpoint only.
+fn adapter_error(model: &str) -> FetchError {
+    FetchError::OtherWeights {
+        model: model.to_owned(),
+        found: ADAPTER_HINT.to_owned(),
+    }
+}
+
 /// Downloads the metadata files and replaces `revision` with its commit id. Returns the names of
 /// the weights files, each with the SHA-256 that the hub states.
 fn download_from_hub(
@@ -326,6 +342,9 @@ fn download_from_hub(
         )
         .map(drop)
     };
+    if listing.files.contains_key(ADAPTER_FILE) {
+        return Err(adapter_error(&format!("hf:{repository}")));
+    }
     let names: Vec<String> = listing.files.keys().cloned().collect();
     IndexFiles::file_names(&names).try_for_each(fetch)?;
     let selected = select_files(
