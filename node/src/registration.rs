@@ -16,7 +16,6 @@ use std::sync::Arc;
 
 use obelysk_model::check::check_segment_weights;
 use obelysk_model::fetch::remote::{Links, RemoteError, WeightsFile};
-use obelysk_model::import::TensorStore;
 use obelysk_model::quantise::QuantiseOptions;
 use obelysk_model::steps::{Plan, StepError, Steps};
 use obelysk_model::store::{load_segment, segment_file, write_segment};
@@ -140,7 +139,8 @@ impl Executor {
                         .open(&checkpoint, &links)
                         .map_err(remote_failure)?,
                 );
-                let outputs = TensorStore::from_source(remote.clone(), &sizes)
+                let outputs = plan
+                    .open_tensors(remote.clone(), &sizes)
                     .map_err(|error| TaskFailure::new(Cause::Task, error))
                     .and_then(|tensors| Steps::new(plan, &tensors).map_err(step_failure))
                     .and_then(|steps| {

@@ -296,6 +296,8 @@ pub enum ModelCommand {
         /// A folder with config.json, a GGUF or ONNX file, or any source that `model fetch`
         /// accepts.
         source: String,
+        #[command(flatten)]
+        base: crate::cli::model::register::BaseArgs,
         /// Folder to create.
         #[arg(long)]
         out: PathBuf,
@@ -396,9 +398,11 @@ pub enum ModelCommand {
 /// Arguments of `model register`.
 #[derive(Debug, Args)]
 pub struct RegisterArgs {
-    /// A preset name, a folder with a float or integer model, a GGUF or ONNX file, or any
-    /// source that `model fetch` accepts.
+    /// A preset name, a folder with a float or integer model or a LoRA adapter, a GGUF or ONNX
+    /// file, or any source that `model fetch` accepts.
     pub source: String,
+    #[command(flatten)]
+    pub base: crate::cli::model::register::BaseArgs,
     /// Name to register under: letters, digits, `-`, `_` and `.` [default: the preset's name].
     #[arg(long)]
     pub name: Option<String>,

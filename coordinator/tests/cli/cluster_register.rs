@@ -3,6 +3,7 @@
 //! different nodes must agree on the result of each task.
 
 use crate::checkpoint_server::{COMMIT, CheckpointServer};
+use crate::model_formats::write_case;
 use crate::nodes::{Running, token};
 use crate::registering::{break_quantisation_of_layer_1, long_test_text, write_checkpoint};
 use crate::stand_in::stand_in;
@@ -264,6 +265,35 @@ fn assert_stderr_contains(output: &RunOutput, phrases: &[&str]) {
             output.stderr
         )
     });
+}
+
+#[test]
+#[ignore = "long: registers on a cluster from other formats"]
+fn nodes_dequantise_packed_integers_and_refuse_an_adapter() {
+    let cluster = Cluster::start();
+    let _node = cluster.start_node("only", None, &[]);
+    let folder = format!("buckets/{BUCKET}/packed");
+    for name in ["gptq_act_order", "packed_mixed"] {
+        write_case(&cluster.sandbox, "quantised", name, &folder);
+        let server = CheckpointServer::start(&cluster.sandbox.path(&folder));
+        let url = format!("{}/folder", server.url());
+        let result = cluster
+            .register(&url, &["--trust-nodes", "--replace"])
+            .expect(0);
+        let local = cluster
+            .sandbox
+            .run(&["model", "register", &folder, "--name", name, "--json"]);
+        assert_eq!(
+            result.json()["model_id"],
+            local.expect(0).json()["model_id"]
+        );
+    }
+    write_case(&cluster.sandbox, "quantised", "lora", "base");
+    let server = CheckpointServer::start(&cluster.sandbox.path("adapter"));
+    let refused = cluster
+        .register(&format!("{}/folder", server.url()), &[])
+        .expect(2);
+    assert_stderr_contains(&refused, &["holds an adapter", "without --coordinator"]);
 }
 
 #[test]

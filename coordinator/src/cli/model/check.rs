@@ -20,6 +20,8 @@ pub struct CheckArgs {
     /// that the registration guarantees one answer per prompt, which requires format 3.
     #[arg(long)]
     source: Option<String>,
+    #[command(flatten)]
+    base: register::BaseArgs,
     /// Check nothing else, but measure the fidelity on a text of this many tokens, with standard and
     /// with fine attention. Without --source, the first is compared with the second.
     #[arg(long, value_name = "N", requires = "text_file")]
@@ -31,16 +33,17 @@ pub struct CheckArgs {
 
 /// Runs `model check`.
 pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
+    let source = args.source.as_deref().map(|text| args.base.source(text));
     if let Some((tokens, file)) = args.tokens.zip(args.text_file.as_ref()) {
         let request = LongText {
             text: &read_text(file)?,
             tokens,
-            source: args.source.as_deref(),
+            source: source.as_deref(),
         };
         return measure(out, home, &args.registration, request);
     }
     let model = home.open_registered(out, &args.registration)?;
-    let report = home.sdk(out).check(&model, args.source.as_deref())?;
+    let report = home.sdk(out).check(&model, source.as_deref())?;
     let passed = report.passed();
     let CheckReport {
         source_path,

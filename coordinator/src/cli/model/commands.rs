@@ -43,6 +43,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
         ModelCommand::Validate(args) => validate::run(out, home, args),
         ModelCommand::Quantise {
             source,
+            base,
             out: dest,
             weights,
             accept_low_fidelity,
@@ -64,7 +65,9 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 .precision(precision)
                 .slice_weights(slice_weights)
                 .format(format);
-            let report = home.sdk(out).quantise(&source, &dest, &options)?;
+            let report = home
+                .sdk(out)
+                .quantise(&base.source(&source), &dest, &options)?;
             out.json(&json!({ "folder": dest, "fidelity": report }));
             out.field("folder", dest.display());
             print_fidelity(out, &report);

@@ -13,7 +13,7 @@ use obelysk_node::ModelFolder;
 use obelysk_runtime::models::known::FINE_SUFFIX;
 pub use obelysk_runtime::models::local_source::{LocalSource, is_model_file};
 pub use obelysk_runtime::models::sources::{cache_folder, default_name, find_preset};
-use obelysk_runtime::models::{resolve, sources};
+use obelysk_runtime::models::{adapters, resolve, sources};
 use obelysk_runtime::register::on_cluster;
 pub use obelysk_runtime::register::{LayoutRequest, Recipe, folder_bytes, old_registration_path};
 #[cfg(feature = "tools")]
@@ -23,7 +23,7 @@ use std::path::Path;
 
 /// Runs `model register`.
 pub fn run(out: &Out, home: &Home, args: RegisterArgs) -> Result<(), Failure> {
-    let source = &args.source;
+    let source = &args.base.source(&args.source);
     let name = args
         .name
         .or_else(|| default_name(source).filter(|_| !Path::new(source).exists()))
@@ -100,6 +100,21 @@ pub fn convert(out: &Out, home: &Home, args: ConvertArgs) -> Result<(), Failure>
         .register(&folder.to_string_lossy(), &name, &options)?;
     print_registered(out, &name, &model, None);
     Ok(())
+}
+
+/// The option that names an adapter's base model.
+#[derive(Debug, clap::Args)]
+pub struct BaseArgs {
+    /// Base model of a LoRA adapter, as any source [default: the one that the adapter names].
+    #[arg(long, value_name = "SOURCE", requires = "source")]
+    base: Option<String>,
+}
+
+impl BaseArgs {
+    /// Returns the source that stands for `source` on this base.
+    pub fn source(&self, source: &str) -> String {
+        adapters::with_base(source, self.base.as_deref())
+    }
 }
 
 /// Options that select the device on which a registration encodes and hashes weights.

@@ -55,7 +55,7 @@ pub fn run(out: &Out, home: &Home, args: &TokenizeArgs) -> Result<(), Failure> {
     let model_file = if is_registered {
         None
     } else {
-        LocalSource::open_if_file(out, &args.model)?
+        LocalSource::open_if_unpacked(out, home, &args.model)?
     };
     let folder = model_file.as_ref().map_or(path, LocalSource::folder);
     let staging = tempfile::tempdir()?;

@@ -3,6 +3,7 @@
 
 use crate::Error;
 use obelysk_model::import::TextTokenizer;
+use obelysk_model::import::adapter;
 use obelysk_model::import::file::is_link;
 use obelysk_model::manifest::{
     self, FORMAT, FileEntry, Texts, is_listed, is_tokenizer_or_generation_file,
@@ -50,6 +51,10 @@ impl Listing {
     /// Returns whether the model was registered from the folder `source`. Every listed file that
     /// exists in `source` must match, and at least one of them must contain weights.
     pub fn matches_source(&self, source: &Path) -> Result<bool, Error> {
+        // A base model's files match with and without an adapter.
+        if self.digest(adapter::WEIGHTS_LINK).is_some() != adapter::is_merged(source) {
+            return Ok(false);
+        }
         let common_files = self
             .files
             .iter()

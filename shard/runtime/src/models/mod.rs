@@ -1,5 +1,8 @@
 //! Finds and opens registered models, and authenticates their files.
 
+#[cfg(feature = "prover")]
+#[doc(hidden)]
+pub mod adapters;
 pub mod defaults;
 pub mod home;
 pub mod known;

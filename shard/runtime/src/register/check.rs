@@ -231,7 +231,11 @@ pub(super) fn open_source(
     source: &str,
 ) -> Result<LocalSource, Error> {
     // A folder supplied by the registrar must not shadow the published model of the same name.
-    if Path::new(source).exists() && (source.starts_with("hf:") || default_name(source).is_some()) {
+    let is_shadowed = |source: &&str| {
+        Path::new(source).exists() && (source.starts_with("hf:") || default_name(source).is_some())
+    };
+    let (own, base) = crate::models::adapters::split(source);
+    if let Some(source) = std::iter::once(own).chain(base).find(is_shadowed) {
         return Err(RegistrationError::Uncheckable(format!(
             "`{source}` names both a published model and a folder here: write ./{source} for the \
              folder, or run this in another folder"

@@ -4,10 +4,12 @@
 use super::{QuantiseRequest, Quantiser, RegisterOptions};
 use crate::Error;
 use crate::host::Host;
+use crate::models::adapters;
 use crate::models::home::{HomeFolder, UNFINISHED_PREFIX};
 use crate::models::local_source::LocalSource;
 use crate::models::sources::{cache_folder, fetch_into};
 use obelysk_model::fetch::{self, FileDigest, Record, Source};
+use obelysk_model::import::adapter;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 
@@ -21,7 +23,7 @@ pub struct Download {
     pub record: Record,
 }
 
-/// Downloads a source into `dest`, or else into the cache.
+/// Downloads a source into `dest`, or else into the cache. An adapter's base goes into the cache.
 pub fn fetch_to_folder(
     host: &dyn Host,
     home: &HomeFolder,
@@ -39,6 +41,19 @@ pub fn fetch_to_folder(
         }
         fetch_into(host, source, &folder)?
     };
+    if adapter::is_adapter(&folder) {
+        match adapters::named_base(source, &folder) {
+            Ok(base) => {
+                let base = LocalSource::open_unmerged(host, home, &base)?;
+                host.note(&format!(
+                    "the adapter's base model is in {}",
+                    base.path().display()
+                ));
+            }
+            // The adapter is complete, and later commands take a base.
+            Err(error) => host.note(&error.to_string()),
+        }
+    }
     Ok(Download { folder, record })
 }
 

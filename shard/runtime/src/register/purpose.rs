@@ -166,7 +166,7 @@ fn config_without_weights(host: &dyn Host, home: &HomeFolder, source: &str) -> O
     if source == POCKET && !Path::new(source).exists() {
         return read_config(&pocket::folder(home).ok()?).ok();
     }
-    if let Some(file) = LocalSource::open_if_file(host, source).ok()? {
+    if let Some(file) = LocalSource::open_if_unpacked(host, home, source).ok()? {
         return read_config(file.folder()).ok();
     }
     match sources::parse_source(source).ok()? {

@@ -37,10 +37,13 @@ const BYTES_PER_FLOAT_PARAMETER: u64 = 2;
 
 /// Arguments of `model validate`.
 #[derive(Debug, Args)]
+#[command(mut_arg("base", |base| base.conflicts_with("preset")))]
 pub struct ValidateArgs {
     /// The model to check.
     #[command(flatten)]
     from: SourceArgs,
+    #[command(flatten)]
+    base: register::BaseArgs,
     /// Number of tokens per proof to assume in the estimate.
     #[arg(long, default_value_t = 128, value_parser = parse_token_count)]
     tokens: usize,
@@ -73,6 +76,7 @@ fn parse_rate(text: &str) -> Result<f64, String> {
 pub fn run(out: &Out, home: &Home, args: ValidateArgs) -> Result<(), Failure> {
     let ValidateArgs {
         from: source_args,
+        base,
         tokens,
         prompt_tokens,
         steps,
@@ -88,7 +92,10 @@ pub fn run(out: &Out, home: &Home, args: ValidateArgs) -> Result<(), Failure> {
     let size = ProofSize::with_prompt(tokens, prompt_tokens as usize);
     let answer = size.checked_rows() as u32;
     let run = steps.run(Sequence::greedy(tokens as u32 + 1 - answer, answer))?;
-    let file = open_model_file(out, &source_args)?;
+    let file = match &source_args.source {
+        Some(source) => LocalSource::open_if_unpacked(out, home, &base.source(source))?,
+        None => None,
+    };
     let (source, preset) = match &file {
         Some(file) => (Source::Folder(file.folder().to_owned()), None),
         None => resolve(out, home, source_args)?,
@@ -185,6 +192,9 @@ pub fn run(out: &Out, home: &Home, args: ValidateArgs) -> Result<(), Failure> {
     }
     let path = file.as_ref().map_or(&*folder, LocalSource::path);
     let label = match &file {
+        Some(adapter) if adapter.base_path().is_some() => {
+            format!("adapter {}", path.file_name().unwrap_or_default().display())
+        }
         Some(_) => format!("file {}", path.file_name().unwrap_or_default().display()),
         None => source.label(),
     };
@@ -219,14 +229,6 @@ fn starknet_cost(home: &Home, folder: &Path, preset: Option<&Preset>) -> Result<
     )?;
     let cost = ModelCost::new(&forecast).map_err(Failure::input)?;
     Ok(cost.lines().join("; "))
-}
-
-/// Opens the source if it is a GGUF or ONNX file.
-fn open_model_file(out: &Out, args: &SourceArgs) -> Result<Option<LocalSource>, Failure> {
-    match &args.source {
-        Some(source) => Ok(LocalSource::open_if_file(out, source)?),
-        None => Ok(None),
-    }
 }
 
 /// Resolves the model to validate. A preset that is not registered is not looked up, because that

@@ -479,7 +479,7 @@ impl<'a> Run<'a> {
         let Origin::Source(text) = &self.model.origin else {
             return Ok(());
         };
-        let file = LocalSource::open_if_file(&self.reporter.step_out(), text)?;
+        let file = LocalSource::open_if_unpacked(&self.reporter.step_out(), self.home, text)?;
         let folder = file.as_ref().map_or(Path::new(text), LocalSource::folder);
         // Only registrations with hidden weights have an epoch.
         if model.registered.epoch.is_some() {

@@ -26,6 +26,7 @@ use crate::cluster::task_job::Session;
 use crate::error::{ClusterError, Error, RegistrationError};
 use crate::extension::Extension;
 use crate::host::Host;
+use crate::models::adapters;
 use crate::models::home::HomeFolder;
 use crate::models::local_source::is_model_file;
 #[doc(hidden)]
@@ -119,6 +120,7 @@ impl<'a> Options<'a> {
         };
         match (self.suite, self.weights) {
             _ if is_model_file(self.source) => refuse("nodes cannot read a GGUF or ONNX file"),
+            _ if adapters::is_local(self.source) => refuse("nodes cannot merge an adapter"),
             _ if self.hidden => refuse(
                 "hidden weights are not registered by a cluster, because every node would read \
                  the whole checkpoint and would need the secret that masks the commitments",

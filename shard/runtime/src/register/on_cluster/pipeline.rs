@@ -22,7 +22,7 @@ use crate::register::{
     RegisterOptions, SAMPLE_NOT_CONCLUSIVE, Security,
 };
 use obelysk_model::fetch::remote::{FileDigests, PinnedCheckpoint};
-use obelysk_model::import::{ImportError, ModelConfig, TensorStore};
+use obelysk_model::import::{ImportError, ModelConfig};
 use obelysk_model::manifest::{self, FileEntry};
 use obelysk_model::quantise::{QuantiseError, QuantiseOptions};
 use obelysk_model::steps::{AssembleOutput, Plan, StepError, Steps};
@@ -140,10 +140,8 @@ impl<'a> Pipeline<'a> {
         outline.set_sections(&format.sections())?;
         let expected = layout.resolve(outline, plan.segments() - 2)?;
         let plans = Plans::new(plan, test_text, layout.trees())?;
-        let steps = Steps::new(
-            plans.main,
-            &TensorStore::from_source(source.clone(), &sizes)?,
-        )?;
+        let tensors = plans.main.open_tensors(source.clone(), &sizes)?;
+        let steps = Steps::new(plans.main, &tensors)?;
         Ok(Self {
             source,
             folder,
