@@ -117,7 +117,7 @@ fn a_served_answer_passes_only_with_the_callers_tolerance() {
     }
     assert_says(
         &run(&home, "inspect p.obk").expect(0),
-        "differences of logits at 1 tokens",
+        "differences of logits at 1 token",
     );
     let registered = Registered::read(&home.read("model/registered.obr")).unwrap();
     for verify in [verify_registered, verify_sampled] {

@@ -39,6 +39,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             GENERATION,
             ("Served answers", "completion-ids completion logprobs"),
             ("Continued proofs", "continuable continue link-tokens"),
+            ("Special proofs", "for hide draft ids-out"),
             DEVICE,
             CLUSTER,
         ],

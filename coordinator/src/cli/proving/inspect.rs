@@ -9,7 +9,7 @@ use super::{hidden_text, inspect_chain};
 use crate::cli::args::InspectArgs;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{Home, read_bounded};
-use crate::cli::common::output::{Out, format_size, hex};
+use crate::cli::common::output::{Out, format_size, hex, plural};
 use crate::cli::earlier_formats;
 use obelysk_gates::compressed::{CompressedProof, is_compressed, skip_to_header};
 use obelysk_node::ModelFolder;
@@ -129,8 +129,9 @@ impl std::fmt::Display for ListSizes {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
-            "sequence {} states differences of logits at {} tokens",
-            self.sequence, self.listed_rows
+            "sequence {} states differences of logits at {}",
+            self.sequence,
+            plural(self.listed_rows, "token")
         )?;
         if self.masked {
             f.write_str(", of the tokens that a constraint allows")?;

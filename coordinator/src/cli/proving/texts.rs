@@ -1,7 +1,7 @@
 //! Prints prompts and completions. A proof covers only token ids, so they are shown as numbers if
 //! the model has no trusted tokenizer.
 
-use crate::cli::common::output::Out;
+use crate::cli::common::output::{Out, plural};
 use obelysk_endpoint::SamplingJson;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_runtime::text::detokenizer::DecodedText;
@@ -70,8 +70,8 @@ pub fn print(
                 out.field(
                     "end",
                     format_args!(
-                        "cut off after {} tokens, before an end-of-sequence token",
-                        completion.len()
+                        "cut off after {}, before an end-of-sequence token",
+                        plural(completion.len(), "token")
                     ),
                 );
             }
@@ -119,25 +119,23 @@ fn format_last_token(decoder: &TextDecoder, completion: &[u32]) -> String {
 /// Prints a text with its token count, and notes if tokenizing that text would give different
 /// tokens.
 fn print_text(out: &Out, label: &str, ids: &[u32], text: Option<&DecodedText>) {
-    let token_count = ids.len();
+    let tokens = plural(ids.len(), "token");
     match text {
         _ if is_hidden(ids) && label == "prompt" => out.field(
             label,
-            format_args!("hidden: any {token_count} tokens that the prover chose"),
+            format_args!("hidden: any {tokens} that the prover chose"),
         ),
-        _ if is_hidden(ids) => out.field(label, format_args!("hidden ({token_count} tokens)")),
+        _ if is_hidden(ids) => out.field(label, format_args!("hidden ({tokens})")),
         Some(DecodedText { text, exact: true }) => {
-            out.field(label, format_args!("{text:?} ({token_count} tokens)"))
+            out.field(label, format_args!("{text:?} ({tokens})"))
         }
         Some(DecodedText { text, exact: false }) => {
             out.field(
                 label,
-                format_args!(
-                    "{text:?} ({token_count} tokens; tokenizing this text gives different tokens)"
-                ),
+                format_args!("{text:?} ({tokens}; tokenizing this text gives different tokens)"),
             );
         }
-        None => out.field(label, format_args!("{ids:?} ({token_count} tokens)")),
+        None => out.field(label, format_args!("{ids:?} ({tokens})")),
     }
 }
 

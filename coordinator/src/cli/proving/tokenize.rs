@@ -7,7 +7,7 @@ use super::prompts::{PromptEncoder, SkippedLine};
 use crate::cli::args::ChatArgs;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
-use crate::cli::common::output::Out;
+use crate::cli::common::output::{Out, plural};
 use crate::cli::model::register::{self, LocalSource};
 use clap::{ArgGroup, Args};
 use obelysk_model::import::TextTokenizer;
@@ -128,7 +128,10 @@ pub fn run(out: &Out, home: &Home, args: &TokenizeArgs) -> Result<(), Failure> {
     out.json(&serde_json::json!({ "ids": sequences, "texts": texts, "lines": line_numbers, "refused": skipped_lines }));
     for (ids, text) in sequences.iter().zip(&texts) {
         out.field("text", format_args!("{text:?}"));
-        out.field("ids", format_args!("{ids:?} ({} tokens)", ids.len()));
+        out.field(
+            "ids",
+            format_args!("{ids:?} ({})", plural(ids.len(), "token")),
+        );
     }
     Ok(())
 }
