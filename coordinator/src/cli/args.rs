@@ -157,6 +157,10 @@ pub struct DemoArgs {
     /// Prompt to complete, or sentence to embed [default: an example that suits the model].
     #[arg(long)]
     pub text: Option<String>,
+    /// Prove a text in two steps, of which the second covers only its new tokens. The built-in
+    /// model is then registered in the default format, as `pocket-int16`.
+    #[arg(long, conflicts_with = "mode")]
+    pub continued: bool,
     /// Maximum number of tokens to generate.
     #[arg(long, default_value_t = 16)]
     pub max_tokens: usize,

@@ -25,6 +25,7 @@ mod continued;
 mod conversations;
 mod credentials;
 mod decoding;
+mod demo;
 mod determinism;
 mod doctor_full;
 mod embedding_settings;

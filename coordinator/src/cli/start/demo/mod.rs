@@ -1,6 +1,8 @@
 //! Implements `obelysk demo`, which sets up a real model on a fresh machine, proves its output on
 //! three local nodes and verifies the proof.
 
+mod continued;
+
 use crate::cli::args::DemoArgs;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, name_of};
@@ -12,12 +14,12 @@ use crate::cli::proving::{proof_report, prove, verify};
 use obelysk_model::graph::{Graph, evaluate};
 use obelysk_model::import::import_model;
 use obelysk_node::ModelFolder;
-use obelysk_protocol::verifier::{self, Verdict};
+use obelysk_protocol::verifier::{self, Verdict, VerifyOptions};
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_runtime::models::pocket::POCKET;
 use obelysk_runtime::models::sources::{MINILM_NAME, MINILM_SOURCE};
 use obelysk_sdk::{DeviceChoice, Inference, Model, Prompt, Proof, RegisterOptions, Request};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 /// Default prompt for the built-in pocket decoder.
@@ -28,6 +30,8 @@ const CHAT_PROMPT: &str = "Which planet is known as the red planet?";
 const COMPLETION_PROMPT: &str = "Neil Armstrong was the first person to";
 /// Default sentence for MiniLM to embed.
 pub const DEFAULT_SENTENCE: &str = "A proof is worth more than a promise.";
+/// Why `--continued` refuses an encoder.
+const NEEDS_DECODER: &str = "--continued needs an LLM, and this model generates no text";
 /// Default number of node processes.
 const DEFAULT_NODES: u32 = 3;
 /// Earlier releases downloaded MiniLM from these. They are never fetched, but a model that was
@@ -46,6 +50,8 @@ pub fn run(out: &Out, home: &Home, args: &DemoArgs) -> Result<(), Failure> {
                 "--source is for published models: the pocket decoder is built in",
             ));
         }
+        (POCKET, None) if args.continued => continued::open_pocket(out, home)?,
+        (MINILM_NAME, _) if args.continued => return Err(Failure::input(NEEDS_DECODER)),
         (MINILM_NAME, source) => {
             let (model, float_folder) = prepare_minilm(out, home, source.as_deref())?;
             return run_encoder(out, home, args, &model, float_folder);
@@ -67,10 +73,11 @@ pub fn run(out: &Out, home: &Home, args: &DemoArgs) -> Result<(), Failure> {
             "this model's weights are hidden, so its proofs are counted: use `obelysk prove`",
         ));
     }
-    if model.is_decoder() {
-        run_decoder(out, home, args, &model)
-    } else {
-        run_encoder(out, home, args, &model, None)
+    match (model.is_decoder(), args.continued) {
+        (true, true) => continued::run(out, home, args, &model),
+        (true, false) => run_decoder(out, home, args, &model),
+        (false, true) => Err(Failure::input(NEEDS_DECODER)),
+        (false, false) => run_encoder(out, home, args, &model, None),
     }
 }
 
@@ -88,16 +95,22 @@ pub fn default_text(model: &ModelFolder, is_pocket: bool) -> (String, bool) {
     (text.to_owned(), is_chat)
 }
 
+/// Returns the text to complete, and the prompt that holds it.
+fn first_prompt(args: &DemoArgs, model: &ModelFolder) -> (String, Prompt) {
+    let (default_text, is_chat) = default_text(model, args.model == POCKET);
+    let text = args.text.clone().unwrap_or(default_text);
+    let prompt = if is_chat {
+        Prompt::chat(None, &text)
+    } else {
+        text.as_str().into()
+    };
+    (text, prompt)
+}
+
 /// Completes a prompt, proves the completion and verifies the proof.
 fn run_decoder(out: &Out, home: &Home, args: &DemoArgs, opened: &Model) -> Result<(), Failure> {
     let model = opened.folder();
-    let (default_text, is_chat) = default_text(model, args.model == POCKET);
-    let text = args.text.as_deref().unwrap_or(&default_text);
-    let prompt = if is_chat {
-        Prompt::chat(None, text)
-    } else {
-        text.into()
-    };
+    let (text, prompt) = first_prompt(args, model);
     let inference = opened.generate(&Request::new(prompt).max_tokens(args.max_tokens))?;
     let Outcome {
         proof,
@@ -141,8 +154,7 @@ struct Outcome {
     verify_seconds: f64,
 }
 
-/// Proves on child processes (in mode 0, in this process), then writes the proof file, reads it
-/// back and verifies it.
+/// Proves on child processes (in mode 0, in this process), and verifies the proof file.
 fn prove_and_verify(
     out: &Out,
     home: &Home,
@@ -156,11 +168,21 @@ fn prove_and_verify(
         prover = prover.nodes(args.nodes.unwrap_or(DEFAULT_NODES));
     }
     let proof = prover.prove(model, inference, &options)?;
-    proof.save(&args.out)?;
-    let model = model.folder();
-    let bytes = std::fs::read(&args.out)?;
+    let verifying = verify::options(home, model.folder());
+    save_and_verify(model, proof, &args.out, &verifying)
+}
+
+/// Writes the proof file, reads it back and verifies it.
+fn save_and_verify(
+    model: &Model,
+    proof: Proof,
+    file: &Path,
+    options: &VerifyOptions,
+) -> Result<Outcome, Failure> {
+    proof.save(file)?;
+    let bytes = std::fs::read(file)?;
     let started = Instant::now();
-    let outcome = verifier::verify(&model.registered, &bytes, &verify::options(home, model));
+    let outcome = verifier::verify(&model.folder().registered, &bytes, options);
     let seconds = started.elapsed().as_secs_f64();
     let verdict = outcome.map_err(|e| Failure {
         code: Code::Rejected,
@@ -173,13 +195,18 @@ fn prove_and_verify(
     })
 }
 
-fn print_footer(out: &Out, home: &Home, args: &DemoArgs, model: &ModelFolder, bytes: usize) {
+/// Returns the value of `--model` with which another command finds the model.
+fn name_to_type(home: &Home, args: &DemoArgs, model: &ModelFolder) -> String {
     // A model outside the home folder can be named only by its path.
-    let name = if model.path.starts_with(home.models()) {
+    if model.path.starts_with(home.models()) {
         name_of(model)
     } else {
         args.model.clone()
-    };
+    }
+}
+
+fn print_footer(out: &Out, home: &Home, args: &DemoArgs, model: &ModelFolder, bytes: usize) {
+    let name = name_to_type(home, args, model);
     out.field(
         "proof file",
         format_args!("{} ({})", args.out.display(), format_size(bytes as u64)),
@@ -281,7 +308,7 @@ fn prepare_minilm(
 }
 
 /// Returns the cosine similarity between `embedding` and the float model's embedding of `ids`.
-fn float_cosine(folder: &std::path::Path, ids: &[u32], embedding: &[f32]) -> Result<f64, Failure> {
+fn float_cosine(folder: &Path, ids: &[u32], embedding: &[f32]) -> Result<f64, Failure> {
     let values = evaluate(&Graph::from_imported(&import_model(folder)?)?, ids)?;
     let dot = |a: &[f32], b: &[f32]| {
         a.iter()
