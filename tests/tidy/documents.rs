@@ -250,13 +250,13 @@ fn ci_runs_the_two_quickstart_commands() {
     assert_eq!(
         lines,
         [
-            "cargo run --profile demo --no-default-features -- demo",
+            "cargo run --profile demo --no-default-features -- demo --continued",
             "cargo test --workspace"
         ]
     );
     // CI runs the demo with the binary that the tests built, because a second build would compile
     // everything again.
-    assert!(ci.contains("\"$obelysk\" demo") && ci.contains("cargo test --locked --workspace"));
+    assert!(ci.contains("\"$obelysk\" demo --continued") && ci.contains("cargo test --locked --workspace"));
 }
 
 #[test]
