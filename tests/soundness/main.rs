@@ -55,6 +55,7 @@ mod int16_masks;
 mod int16_one_witness;
 mod int16_sampling;
 mod int16_sampling_blocks;
+mod int16_suppressed;
 mod joint;
 mod joint_forger;
 mod joint_size;

@@ -64,6 +64,8 @@ pub enum Chunk {
         reasoning_tokens: usize,
         /// Number of the prompt's tokens that came from the prefix cache.
         cached_tokens: usize,
+        /// Whether a value left the model's calibrated range.
+        is_out_of_range: bool,
         /// The log-probabilities of all tokens, or null if they were not requested.
         logprobs: Value,
     },
@@ -108,6 +110,8 @@ struct Generation {
     max_tokens: Option<usize>,
     /// Number of the prompt's tokens that came from the prefix cache.
     cached_tokens: usize,
+    /// Whether a value has left the model's calibrated range.
+    is_out_of_range: bool,
     decoder: ReplyDecoder,
     /// Whether the client receives chunks before the answer is complete.
     is_streamed: bool,
@@ -166,6 +170,7 @@ pub fn start_generation(
             recorder: recorder.clone(),
             max_tokens: request.max_tokens,
             cached_tokens: 0,
+            is_out_of_range: false,
             decoder: ReplyDecoder::new(&prompt.format, &prompt.ids, &request.stops)
                 .for_request(request)
                 .for_choice(answer_index, request.sampling_of(answer_index)),
@@ -350,6 +355,7 @@ impl Generation {
             tokens,
             reasoning_tokens: self.decoder.reasoning_tokens(),
             cached_tokens: self.cached_tokens,
+            is_out_of_range: self.is_out_of_range,
             logprobs,
         });
         // A failed send is harmless: the answer of a disconnected client is still in the log.
@@ -421,6 +427,14 @@ impl Generation {
                 Ok(Event::Cached(tokens)) => {
                     if is_first {
                         self.cached_tokens = tokens.min(prompt_tokens);
+                    }
+                    continue;
+                }
+                Ok(Event::OutOfRange) => {
+                    if !std::mem::replace(&mut self.is_out_of_range, true)
+                        && let Some(metrics) = self.recorder.metrics.model(&model.id)
+                    {
+                        metrics.out_of_range_answers.inc();
                     }
                     continue;
                 }

@@ -122,7 +122,15 @@ impl ClusterCompleter {
             let mut request = Request::new(model, vec![prompt], end_tokens.clone());
             request.draft = draft;
             let mut forward = |update: &Update| match update {
-                &Update::Token { id, last, .. } => {
+                &Update::Token {
+                    id,
+                    last,
+                    out_of_range,
+                    ..
+                } => {
+                    if out_of_range {
+                        let _ = events.send(Ok(Event::OutOfRange));
+                    }
                     let end = if end_tokens.contains(&id) {
                         Some(Finish::Stop)
                     } else {

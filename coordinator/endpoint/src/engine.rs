@@ -58,6 +58,8 @@ pub struct Token {
 pub(crate) enum Event {
     /// This many tokens come from the prefix cache.
     Cached(usize),
+    /// A value has left the model's calibrated range, so later tokens may not be the float model's.
+    OutOfRange,
     Token(Token),
     /// The source of masks has no next mask, so no token follows.
     MasksEnded,

@@ -50,6 +50,7 @@ pub(crate) struct ModelMetrics {
     answers: BTreeMap<&'static str, Counter>,
     cache_queries: Counter,
     cache_hits: Counter,
+    pub(crate) out_of_range_answers: Counter,
     first_token: Histogram,
     between_tokens: Histogram,
     whole_answer: Histogram,
@@ -57,7 +58,7 @@ pub(crate) struct ModelMetrics {
 
 /// The families of those series. A name must be described only once, whatever the number of models.
 struct ModelFamilies {
-    counters: [Family<ModelLabel, Counter>; 4],
+    counters: [Family<ModelLabel, Counter>; 5],
     histograms: [Family<ModelLabel, Histogram>; 3],
     answers: Family<TwoLabels, Counter>,
 }
@@ -69,6 +70,10 @@ impl ModelFamilies {
             ("vllm:generation_tokens", "Tokens of logged answers"),
             ("vllm:prefix_cache_queries", "Prompt tokens looked up"),
             ("vllm:prefix_cache_hits", "Prompt tokens that were cached"),
+            (
+                "obelysk_serve_out_of_range_answers",
+                "Answers in which a value left the model's calibrated range",
+            ),
         ];
         let histograms = [
             ("vllm:time_to_first_token_seconds", "Time to a first token"),
@@ -95,8 +100,13 @@ impl ModelFamilies {
     fn of_model(&self, name: &str) -> ModelMetrics {
         let model = ("model_name", escape_label(name));
         let label = [model.clone()];
-        let [prompt_tokens, generation_tokens, cache_queries, cache_hits] =
-            (self.counters.each_ref()).map(|family| family.get_or_create_owned(&label));
+        let [
+            prompt_tokens,
+            generation_tokens,
+            cache_queries,
+            cache_hits,
+            out_of_range_answers,
+        ] = (self.counters.each_ref()).map(|family| family.get_or_create_owned(&label));
         let [first_token, between_tokens, whole_answer] =
             (self.histograms.each_ref()).map(|family| family.get_or_create_owned(&label));
         let answers = ["stop", "length", ABORT, FAILED].map(|reason| {
@@ -109,6 +119,7 @@ impl ModelFamilies {
             answers: answers.into(),
             cache_queries,
             cache_hits,
+            out_of_range_answers,
             first_token,
             between_tokens,
             whole_answer,

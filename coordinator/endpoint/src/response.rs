@@ -33,6 +33,9 @@ pub struct ResponseBuilder {
     fingerprint: String,
     /// The field `obelysk`.
     proofs: Value,
+    /// Whether a chunk has had that field. Verifiers reject a stream in which it then changes, apart
+    /// from its receipt.
+    has_sent_proofs: bool,
     /// The prompt's token ids, for each answer.
     prompts: Vec<Vec<u32>>,
     /// Number of answers per prompt (`n`).
@@ -114,6 +117,7 @@ impl ResponseBuilder {
             model: request.model.clone(),
             fingerprint: model.fingerprint(),
             proofs,
+            has_sent_proofs: false,
             prompts,
             choices_per_prompt: request.choices_per_prompt,
             return_ids: request.return_ids,
@@ -132,6 +136,22 @@ impl ResponseBuilder {
     pub fn set_receipt(&mut self, receipt: Option<Value>) {
         if let Some(receipt) = receipt {
             self.proofs["receipt"] = receipt;
+        }
+    }
+
+    /// Marks the response if this chunk ends an answer in which a value left the model's calibrated
+    /// range. No proof covers the mark, and verifiers pass over it.
+    pub fn note_range(&mut self, chunk: &Chunk) {
+        if !self.has_sent_proofs
+            && matches!(
+                chunk,
+                Chunk::End {
+                    is_out_of_range: true,
+                    ..
+                }
+            )
+        {
+            self.proofs["out_of_range"] = true.into();
         }
     }
 
@@ -351,6 +371,7 @@ impl ResponseBuilder {
         let choice = with_stop(choice, stop_sequence);
         let mut chunk = self.chunk(vec![self.with_ids(index, choice, ids, false)]);
         if finish.is_some() {
+            self.has_sent_proofs = true;
             chunk.insert("obelysk".to_owned(), self.proofs.clone());
         }
         Value::Object(chunk)

@@ -669,6 +669,7 @@ async fn collect_response(
             .ok_or_else(|| ApiError::internal("generation ended unexpectedly"))?;
         issuer.push(i, &chunk);
         builder.count_tokens(i, &chunk);
+        builder.note_range(&chunk);
         match chunk {
             Chunk::Text { reply, ids } => {
                 choices[i].reply.append(&reply);
@@ -750,6 +751,7 @@ impl ResponseStream {
                 Chunk::End { .. } => self.remaining_answers == 1,
                 Chunk::Failed(_) => true,
             };
+            self.builder.note_range(&chunk);
             if is_last {
                 self.builder.set_receipt(self.issuer.sign(&self.builder));
             }

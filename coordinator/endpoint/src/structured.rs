@@ -67,11 +67,13 @@ pub async fn masks(
     constraint: Constraint,
     failure: MaskFailure,
 ) -> Result<Box<NextMask<'static>>, ApiError> {
+    let int16 = model.about.registered.descriptor.int16();
+    let suppressed = int16.map_or(Vec::new(), |model| model.suppressed_tokens());
     let start = move || Matcher::new(&constraint, model.vocabulary()?);
     let matcher = tokio::task::spawn_blocking(start).await;
     let mut matcher = matcher.map_err(ApiError::internal)?.map_err(refusal)?;
     Ok(Box::new(move |completion| {
-        let mask = matcher.mask_after(completion);
+        let mask = matcher.usable_mask_after(completion, &suppressed);
         if let Err(error) = &mask
             && *error != SchemaError::TooManyMasks
         {

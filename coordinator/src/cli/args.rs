@@ -327,6 +327,11 @@ pub enum ModelCommand {
         /// layer features, such as experts].
         #[arg(long, value_enum)]
         precision: Option<crate::cli::model::register::Precision>,
+        /// If an int16 decoder diverges by more than 0.001 nats, try the finer values of --basis and
+        /// --precision, and keep the best. It may change the model id [default: only for families that
+        /// were added after release 0.2.1].
+        #[arg(long)]
+        try_finer: bool,
         /// Cut each layer of an int16 decoder into slices of at most N weights, so that no machine
         /// needs a whole layer. It changes the model id [default: 1073741824].
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
@@ -451,8 +456,14 @@ pub struct RegisterArgs {
     /// layer features, such as experts].
     #[arg(long, value_enum)]
     pub precision: Option<crate::cli::model::register::Precision>,
+    /// If an int16 decoder diverges by more than 0.001 nats, try the finer values of --basis and
+    /// --precision, and keep the best. It may change the model id [default: only for families that
+    /// were added after release 0.2.1].
+    #[arg(long)]
+    pub try_finer: bool,
     /// Precision of an int16 decoder's attention weights. Choose fine for texts beyond 4,096 tokens.
-    /// It changes the model id [default: standard].
+    /// It changes the model id [default: standard, but fine where possible for families that were
+    /// added after release 0.2.1].
     #[arg(long, value_enum)]
     pub attention: Option<obelysk_sdk::Attention>,
     /// Cut each layer of an int16 decoder into slices of at most N weights, so that no machine

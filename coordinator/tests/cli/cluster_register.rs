@@ -5,10 +5,12 @@
 use crate::checkpoint_server::{COMMIT, CheckpointServer};
 use crate::model_formats::write_case;
 use crate::nodes::{Running, token};
-use crate::registering::{break_quantisation_of_layer_1, long_test_text, write_checkpoint};
+use crate::registering::{
+    break_quantisation_of_layer_1, long_test_text, overwrite_tensor, register, write_checkpoint,
+};
 use crate::stand_in::stand_in;
 use crate::toy::{RunOutput, TestHome};
-use obelysk_model::tiny::{self, Family, Options};
+use obelysk_model::tiny::{self, Family, Options, WeightFormat};
 use obelysk_test_driver::{Counts, Setting};
 use obelysk_test_support::bucket::{BUCKET, BucketServer, KEY_ID, SECRET};
 use serde_json::Value;
@@ -1073,4 +1075,32 @@ fn unsupported_cluster_registrations_are_refused_before_any_work() {
             &["ignores byte ranges", "supports Range requests"],
         );
     }
+}
+
+#[test]
+fn nodes_choose_the_finer_options_and_suppress_tokens_as_one_machine_does() {
+    let options = Options {
+        layers: 1,
+        stored: WeightFormat::F32,
+        ..Options::for_family(Family::Llama)
+    };
+    let cluster = Cluster::start_with(Family::Llama, options);
+    let sandbox = &cluster.sandbox;
+    let folder = format!("buckets/{BUCKET}/tiny");
+    std::os::unix::fs::symlink(sandbox.path(&folder), sandbox.path("float")).unwrap();
+    overwrite_tensor(sandbox, "model.embed_tokens.weight", &[300.0]);
+    let settings = br#"{ "eos_token_id": 4, "suppress_tokens": [0, 70] }"#;
+    sandbox.write("float/generation_config.json", settings);
+    let server = cluster.start_mirror();
+    let _node = cluster.start_node("node", None, &[]);
+    let source = format!("{}/folder", server.url());
+    let published = cluster
+        .register(&source, &["--try-finer", "--trust-nodes"])
+        .expect(0);
+    assert_stderr_contains(
+        &published,
+        &["keeping --basis rotated", "never be generated"],
+    );
+    let local = register(sandbox, "local", &["--try-finer"]).expect(0);
+    assert_eq!(published.json()["model_id"], local.json()["model_id"]);
 }

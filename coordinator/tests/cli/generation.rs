@@ -11,6 +11,7 @@ mod every_command;
 mod gpu_machine;
 mod long_texts;
 mod on_gpu;
+mod out_of_range;
 mod prefix_cache;
 mod products;
 mod rented;

@@ -41,6 +41,7 @@ mod first_contact;
 mod fleets;
 mod gaps;
 mod generation;
+mod generation_settings;
 #[path = "../../../tests/golden/golden.rs"]
 mod golden;
 mod gpu_diagnostics;

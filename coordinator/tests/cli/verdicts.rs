@@ -27,7 +27,8 @@ static DECODER_HOME: LazyLock<Snapshot> = LazyLock::new(|| {
     tiny::write(Family::Llama, &source, 1, &options).unwrap();
     std::fs::remove_file(source.join("generation_config.json")).unwrap();
     edit_json(&source.join("config.json"), |config| {
-        config["eos_token_id"] = (0..320).step_by(3).collect()
+        // Without the tokenizer's end token, registration would write a `generation_config.json`.
+        config["eos_token_id"] = (0..320).step_by(3).chain([tiny::EOS]).collect()
     });
     home.run(&["model", "register", "source", "--name", "tiny"])
         .expect(0);
@@ -47,7 +48,7 @@ pub fn shared_decoder_home() -> Arc<TestHome> {
     })
 }
 
-fn edit_json(path: &Path, change: impl FnOnce(&mut Value)) {
+pub fn edit_json(path: &Path, change: impl FnOnce(&mut Value)) {
     let mut value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     change(&mut value);
     std::fs::write(path, value.to_string()).unwrap();

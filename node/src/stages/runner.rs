@@ -104,6 +104,11 @@ impl Runner {
                 let busy_gpus = own.gpus.as_ref().map_or(0, GpuStage::busy_gpus);
                 let time = PassTime::new(timer.spent(), output.stage_time * busy_gpus);
                 record_pass(time);
+                let first_row = |chunk: &Chunk| {
+                    let row = own.stage.first_out_of_range(chunk.sequence)?;
+                    Some((chunk.sequence, row))
+                };
+                let out_of_range = chunks.iter().filter_map(first_row).collect();
                 self.stages.insert(own);
                 self.outbox.send(
                     FromNode::Output {
@@ -111,6 +116,7 @@ impl Runner {
                         pass,
                         scored: output.scored,
                         time: Some(time),
+                        out_of_range,
                     },
                     to_payload(&output.values),
                 );

@@ -62,12 +62,13 @@ fn run_int16(folder: &Path, texts: &[Vec<u32>]) -> Result<()> {
         .ok_or("the logits have no scale: quantise again")?;
     let unit = 0.5f32.powi(fraction.into());
     let cap = model.logit_cap().map(ScoreCapTable::new);
+    let offsets = model.logit_offsets(&model.head.bias);
     for (x, input) in &streams {
         let sums = int16::head(model, &weights, x, input)?.acc;
         let rows = sums.len() / model.head_outputs();
         for token in 0..input.tokens() {
             write((0..model.vocab as usize).map(|id| {
-                let bias = model.head.bias.get(id).unwrap_or(&0);
+                let bias = offsets.get(id).unwrap_or(&0);
                 let sum = sums[id * rows + token] + bias;
                 cap.as_ref().map_or(sum, |cap| cap.apply(sum)) as f32 * unit
             }))?;

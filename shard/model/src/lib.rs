@@ -36,6 +36,7 @@ pub mod random_model;
 pub mod source;
 pub mod steps;
 pub mod store;
+mod suppress;
 pub mod tables;
 pub mod tiny;
 pub mod toy;

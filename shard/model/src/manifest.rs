@@ -156,6 +156,18 @@ struct Quantisation {
     /// Whether the residual stream is in the rotated basis.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     rotated: bool,
+    /// The number of built-in chats that were also calibrated on, in the model's template.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    calibration_chats: Option<usize>,
+}
+
+/// The settings that only the plan of an int16 decoder has.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct PlanChoices {
+    /// Whether the residual stream is in the rotated basis.
+    pub rotated: bool,
+    /// The number of templated chats that were calibrated on.
+    pub chats: usize,
 }
 
 /// The contents of `manifest.json`.
@@ -185,16 +197,16 @@ pub fn for_quantised_model(
     texts: &Texts,
     report: &[u8],
 ) -> Vec<u8> {
-    for_model_in_basis(files, options, texts, report, false)
+    for_planned_model(files, options, texts, report, PlanChoices::default())
 }
 
-/// Like [`for_quantised_model`], and also records whether the residual stream is `rotated`.
-pub(crate) fn for_model_in_basis(
+/// Like [`for_quantised_model`], and also records a plan's `choices`.
+pub(crate) fn for_planned_model(
     files: Vec<FileEntry>,
     options: &QuantiseOptions,
     texts: &Texts,
     report: &[u8],
-    rotated: bool,
+    choices: PlanChoices,
 ) -> Vec<u8> {
     let digest = |bytes: &[u8]| blake3::hash(bytes).to_hex().to_string();
     let quantisation = Quantisation {
@@ -206,7 +218,8 @@ pub(crate) fn for_model_in_basis(
         embed_limbs: options.embed_limbs,
         calibration: digest(texts.calibration.as_bytes()),
         test_sentences: digest(texts.test.as_bytes()),
-        rotated,
+        rotated: choices.rotated,
+        calibration_chats: Some(choices.chats).filter(|&count| count > 0),
     };
     Manifest {
         format: FORMAT,

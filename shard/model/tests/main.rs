@@ -13,6 +13,7 @@ mod fetch_hub;
 #[cfg(feature = "heavy-tests")]
 mod float_oracle;
 mod fp8;
+mod generation_settings;
 #[cfg(feature = "heavy-tests")]
 mod gguf;
 mod import_errors;

@@ -58,7 +58,8 @@ fn logits<'a>(model: &Int16Model, row: &HeadRow, sums: impl Iterator<Item = &'a 
     let cap = LogitCap::new(model);
     let mut logits: Vec<i32> = sums.map(|&sum| cap.apply(sum)).collect();
     let (real, padding) = logits.split_at_mut(model.vocab as usize);
-    for (logit, &bias) in real.iter_mut().zip(&model.head.bias) {
+    let offsets = model.logit_offsets(&model.head.bias);
+    for (logit, &bias) in real.iter_mut().zip(offsets.iter()) {
         *logit = logit.wrapping_add(bias);
     }
     padding

@@ -283,6 +283,9 @@ impl BatchLoop<'_> {
         } else {
             (last || *remaining == 0).then_some(Finish::Length)
         };
+        if self.generator.is_out_of_range(sequence) {
+            let _ = completion.events.send(Ok(Event::OutOfRange));
+        }
         let sent = completion.events.send(Ok(Event::Token(Token { id, end })));
         if sent.is_err() || end.is_some() {
             self.running.remove(&sequence);

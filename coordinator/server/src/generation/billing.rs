@@ -222,6 +222,7 @@ mod tests {
                 id,
                 last: false,
                 speculated: false,
+                out_of_range: false,
             };
             total.add(&meter.count(&token).unwrap());
         }

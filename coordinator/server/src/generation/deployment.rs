@@ -192,7 +192,11 @@ impl Deployment {
                 return self.layout.record_loading(id, host, order, progress);
             }
             FromNode::Output {
-                pass, scored, time, ..
+                pass,
+                scored,
+                time,
+                out_of_range,
+                ..
             } => {
                 if let Some(sent) = self.sent_passes.remove(&(id, pass)) {
                     let time = time.unwrap_or_default();
@@ -212,6 +216,7 @@ impl Deployment {
                 else {
                     return;
                 };
+                replica.note_out_of_range(&out_of_range);
                 replica
                     .handle_output(id, pass, payload, scored)
                     .map_err(|error| error.to_string())
@@ -272,6 +277,7 @@ impl Deployment {
                 id,
                 is_last: last,
                 speculated,
+                out_of_range,
             } => {
                 self.layout.note_token();
                 self.extend_draft(sequence, id, last);
@@ -280,6 +286,7 @@ impl Deployment {
                     id,
                     last,
                     speculated,
+                    out_of_range,
                 });
             }
             PipelineOutput::Scored {

@@ -71,6 +71,8 @@ pub(super) enum PipelineOutput {
         is_last: bool,
         /// Whether the token came out of the same pass as the one before it.
         speculated: bool,
+        /// Whether a stage has wrapped or clipped a value in a row before the token.
+        out_of_range: bool,
     },
     Scored {
         sequence: u64,
@@ -125,6 +127,8 @@ struct Sequence {
     is_draft: bool,
     /// Whether it is scored after the stages generated it, and may reuse their matrix products.
     is_repeat: bool,
+    /// The first row that a stage has reported as out of range since the last token.
+    first_out_of_range: Option<usize>,
     outputs: Outputs,
 }
 
@@ -323,6 +327,7 @@ impl Pipeline {
                 is_own_text,
                 is_draft: false,
                 is_repeat,
+                first_out_of_range: None,
                 outputs: Outputs::default(),
             },
         );
@@ -613,6 +618,16 @@ impl Pipeline {
         }
     }
 
+    /// Records a stage's report of each sequence's first row with a value out of range.
+    pub(super) fn note_out_of_range(&mut self, rows: &BTreeMap<u64, usize>) {
+        for (number, &row) in rows {
+            if let Some(sequence) = self.sequences.get_mut(number) {
+                let first = sequence.first_out_of_range.get_or_insert(row);
+                *first = row.min(*first);
+            }
+        }
+    }
+
     /// Handles a node's response to a pass. Responses to passes of an earlier route are ignored.
     ///
     /// # Errors
@@ -808,6 +823,8 @@ impl Pipeline {
         };
         let accepted = draft.iter().zip(chosen).take_while(|(a, b)| a == b).count();
         sequence.drafter.record(draft.len(), accepted);
+        // The row may be that of a rejected draft. Any other is reported again with the next pass.
+        let first_out_of_range = sequence.first_out_of_range.take_if(|_| !chosen.is_empty());
         for (i, &id) in chosen.iter().take(accepted + 1).enumerate() {
             sequence.sent_rows = sequence.tokens.len();
             sequence.done_rows = sequence.tokens.len();
@@ -828,6 +845,7 @@ impl Pipeline {
                 id,
                 is_last,
                 speculated: i > 0,
+                out_of_range: first_out_of_range.is_some_and(|row| row < sequence.done_rows),
             });
             if is_last {
                 self.cancel(number);

@@ -149,8 +149,8 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             DEVICE,
             (
                 "Advanced",
-                "weights basis precision attention slice-weights accept-low-fidelity suite \
-                 hidden security groups",
+                "weights basis precision try-finer attention slice-weights accept-low-fidelity \
+                 suite hidden security groups",
             ),
         ],
     ),

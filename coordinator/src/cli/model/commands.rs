@@ -23,6 +23,7 @@ use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{soundness, stretching};
 use obelysk_runtime::earlier_formats::trees::trees_name;
 use obelysk_runtime::models::defaults::version_of;
+use obelysk_runtime::models::generation_notes::GenerationNotes;
 use obelysk_runtime::models::known;
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_runtime::models::pocket::POCKET;
@@ -50,6 +51,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             test_text,
             basis,
             precision,
+            try_finer,
             slice_weights,
             format,
             name,
@@ -63,6 +65,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 .test_text(test_text)
                 .basis(basis)
                 .precision(precision)
+                .try_finer(try_finer)
                 .slice_weights(slice_weights)
                 .format(format);
             let report = home
@@ -439,7 +442,9 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
     // A sliced layer has one slice with attention.
     let layers =
         descriptor.layer_count() - parts.iter().filter(|part| !part.has_attention()).count();
+    let generation = GenerationNotes::of(model);
     out.json(&json!({
+        "generation": generation,
         "model_id": hex(&model.id), "name": name, "folder": model.path, "manifest": hex(&registered.manifest),
         "vocab": descriptor.vocab(), "positions": descriptor.positions(), "width": descriptor.width(), "heads": descriptor.heads(), "head_dim": descriptor.head_dim(),
         "ffn": descriptor.ffn(), "layers": layers, "slices": slices, "segments": segment_count(descriptor),
@@ -489,6 +494,16 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
             descriptor.positions()
         ),
     );
+    for (label, text) in generation.lines() {
+        out.field(label, text);
+    }
+    if !generation.length.is_empty() {
+        let limits = generation.length.join(", ");
+        out.field(
+            "answer length",
+            format_args!("the model recommends {limits}, but each request has its own limit"),
+        );
+    }
     // `row_log` is the log2 of a committed row's length, and `blowup_log` the log2 of the code's
     // expansion factor.
     out.field(

@@ -40,6 +40,7 @@ pub fn run(out: &Out, home: &Home, args: RegisterArgs) -> Result<(), Failure> {
         .test_text(args.test_text)
         .basis(args.basis)
         .precision(args.precision)
+        .try_finer(args.try_finer)
         .attention(args.attention)
         .slice_weights(args.slice_weights)
         .format(args.format)

@@ -74,7 +74,7 @@ fn print(
         "model_id": hex(&model.id()), "ids": inference.ids(),
         "sequences": sequence_lengths(sequences), "sampling": sampling_params(sequences),
         "decoding": vec![decoding.to_json(); sequences.len()],
-        "texts": inference.texts(), "ends": inference.ends(),
+        "texts": inference.texts(), "ends": inference.ends(), "out_of_range": inference.out_of_range(),
         "refused": lines.skipped, "ignored": lines.ignored, "lines": lines.line_numbers(),
     }));
     texts::print(out, decoder, inference.ids(), sequences, &[]);

@@ -141,7 +141,7 @@ impl ProofReport<'_> {
             "proofs_left": model.proofs_left(), "starknet": self.chain_cost,
             "tokens": inference.ids().len(), "ids": inference.ids(),
             "sequences": sequence_lengths(sequences), "sampling": sampling_params(sequences),
-            "texts": inference.texts(), "ends": inference.ends(),
+            "texts": inference.texts(), "ends": inference.ends(), "out_of_range": inference.out_of_range(),
             "scores": ScoredSequences::from(inference).scores_json(),
             "decoding": ScoredSequences::from(inference).decoding_json(),
             "refused": lines.skipped, "ignored": lines.ignored, "lines": lines.line_numbers(),

@@ -61,7 +61,9 @@ impl Reference {
         let folder = home.path("checkpoint");
         std::fs::create_dir(&folder).unwrap();
         tiny::write(Family::Llama, &folder, 7, &toy_options()).unwrap();
-        let end_tokens = Vec::from_iter(tiny::MIN_VOCAB - END_TOKENS..tiny::MIN_VOCAB);
+        let mut end_tokens = Vec::from_iter(tiny::MIN_VOCAB - END_TOKENS..tiny::MIN_VOCAB);
+        // With the tokenizer's end token, the model has one id under both recipes of layer groups.
+        end_tokens.push(tiny::EOS as usize);
         let settings = json!({ "bos_token_id": tiny::BOS, "eos_token_id": end_tokens });
         home.write(
             "checkpoint/generation_config.json",

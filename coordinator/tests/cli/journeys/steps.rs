@@ -35,6 +35,10 @@ pub fn write_checkpoint(machine: &Machine, has_experts: bool) {
         Variant::Mixtral
             .write(&folder, 7, &shrink(Variant::Mixtral.options()))
             .unwrap();
+        // This model has layer features anyway, so it also suppresses a quarter of its tokens.
+        crate::verdicts::edit_json(&folder.join("generation_config.json"), |settings| {
+            settings["suppress_tokens"] = (tiny::MIN_VOCAB - 64..tiny::MIN_VOCAB).collect();
+        });
     } else {
         tiny::write(
             Family::Llama,

@@ -53,6 +53,10 @@ pub struct Prompt {
     pub sampling: Option<SamplingParams>,
     /// Whether the completion has ended.
     pub finished: bool,
+    /// Whether a token so far was [out of range](Update::Token::out_of_range). Only the client keeps it.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub is_out_of_range: bool,
     /// What to measure, if the completion is given instead of generated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scoring: Option<Scoring>,
@@ -86,6 +90,7 @@ impl Prompt {
             max_tokens,
             sampling: sampling.map(Into::into),
             finished: max_tokens == 0,
+            is_out_of_range: false,
             scoring: None,
             is_masked: false,
             decoding_words: None,
@@ -264,6 +269,9 @@ pub enum Update {
         /// Whether an accepted draft saved this token's round trip through the stages.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         speculated: bool,
+        /// Whether a value left the model's calibrated range in the text before this token.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        out_of_range: bool,
     },
     /// A prompt starts from rows that the nodes already have. Only a prompt with a
     /// [scope](Prompt::cache_scope) gets this.
@@ -423,7 +431,11 @@ async fn stream_completions(
             .ok_or(TransportError::Truncated("before the last token"))?;
         match &update {
             Update::Token {
-                prompt, id, last, ..
+                prompt,
+                id,
+                last,
+                out_of_range,
+                ..
             } => {
                 let is_allowed = sent_mask.take().is_none_or(|mask| mask.allows(*id));
                 let expects_token = |prompt: &&mut Prompt| {
@@ -438,6 +450,7 @@ async fn stream_completions(
                 })?;
                 prompt.completion.push(*id);
                 prompt.finished = *last;
+                prompt.is_out_of_range |= *out_of_range;
             }
             Update::Scored { prompt, part } => {
                 let text = request.prompts.get_mut(*prompt).ok_or_else(|| {

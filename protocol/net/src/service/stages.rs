@@ -461,6 +461,10 @@ pub enum FromNode {
         /// The CPU and GPU time of the pass, which earlier releases do not report.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         time: Option<PassTime>,
+        /// For each sequence of the pass in which the stage has wrapped or clipped a value, the first
+        /// such row. Earlier releases do not report it.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        out_of_range: BTreeMap<u64, usize>,
     },
     /// A [`ToNode::Rerun`] has ended. The payload is its result.
     Rerun {

@@ -51,6 +51,7 @@ fn headers_match_golden_bytes() {
             id: 1,
             last: true,
             speculated: false,
+            out_of_range: false,
         },
     );
     assert_matches_next_line(
@@ -202,6 +203,7 @@ fn headers_match_golden_bytes() {
                 cpu_us: 2,
                 gpu_us: 3,
             }),
+            out_of_range: std::collections::BTreeMap::new(),
         },
     ] {
         assert_matches_next_line(lines, &frame);

@@ -67,6 +67,12 @@ pub enum SchemaError {
     /// An allowed id is outside the model's vocabulary.
     #[error("the choices have the token id {0}, which the model lacks")]
     UnknownToken(u32),
+    /// At this position of the answer, every allowed token is one that the model never generates.
+    #[error(
+        "position {0} of the answer allows only tokens that the model suppresses: allow another \
+         token there"
+    )]
+    Suppressed(usize),
 }
 
 impl From<GrammarError> for SchemaError {

@@ -58,6 +58,23 @@ impl Matcher {
             Version::Tokens(matcher) => matcher.mask_after(completion),
         }
     }
+
+    /// Like [`Self::mask_after`], for generation with a model that has these suppressed tokens.
+    ///
+    /// # Errors
+    /// Also fails if the mask allows no other token.
+    #[doc(hidden)]
+    pub fn usable_mask_after(
+        &mut self,
+        completion: &[u32],
+        suppressed: &[u32],
+    ) -> Result<TokenMask, SchemaError> {
+        let mask = self.mask_after(completion)?;
+        if mask.allows_only(suppressed) {
+            return Err(SchemaError::Suppressed(completion.len()));
+        }
+        Ok(mask)
+    }
 }
 
 /// The part of a reply in which the next token stands.

@@ -95,6 +95,8 @@ impl Adjustment {
 pub struct Chooser {
     decoding: Decoding,
     vocab: u32,
+    /// The tokens that the model never generates, in ascending order.
+    suppressed: Vec<u32>,
     /// Fractional bits of a logit. Nothing reads it if the model has no scale.
     fraction: u8,
     noise_source: Option<NoiseSource>,
@@ -119,6 +121,7 @@ impl Chooser {
         let mut chooser = Self {
             decoding: decoding.clone(),
             vocab: model.vocab,
+            suppressed: model.suppressed_tokens(),
             fraction: model.head.fraction.unwrap_or(0),
             noise_source: decoding.sampling.map(|it| it.for_prompt(prompt)),
             prompt_tokens: prompt.len(),
@@ -173,7 +176,7 @@ impl Chooser {
     }
 
     /// Returns token `index` of the completion, given the raw logits before it. Returns `None` if
-    /// the mask allows none of them.
+    /// the mask allows none of them, or only suppressed ones.
     #[must_use]
     pub fn choose(&self, index: usize, logits: &[i32], mask: Option<&TokenMask>) -> Option<u32> {
         self.draw(index, &self.candidates(index, logits, mask))
@@ -202,7 +205,7 @@ impl Chooser {
             };
             let rank = (Reverse(score + i64::from(noise)), id);
             let is_among_best = best.get(count - 1).is_none_or(|last| rank < *last);
-            if is_among_best && mask.is_none_or(|mask| mask.allows(id)) {
+            if is_among_best && self.allows(id, mask) {
                 best.insert(best.partition_point(|other| *other < rank), rank);
                 best.truncate(count);
             }
@@ -212,11 +215,22 @@ impl Chooser {
         best.into_iter().map(candidate).collect()
     }
 
+    /// Returns whether a token can be a candidate at a position with this mask. No bias brings a
+    /// suppressed token back.
+    pub(crate) fn allows(&self, id: u32, mask: Option<&TokenMask>) -> bool {
+        id < self.vocab
+            && mask.is_none_or(|mask| mask.allows(id))
+            && self.suppressed.binary_search(&id).is_err()
+    }
+
     /// Returns the number of candidates at a position with this mask, which must fit the model.
     pub(crate) fn candidate_count(&self, mask: Option<&TokenMask>) -> usize {
         let mask = mask.filter(|mask| !mask.is_free());
-        let allowed = mask.map_or(self.vocab, TokenMask::count);
-        self.max_candidates().min(allowed as usize)
+        let in_mask = mask.map_or(self.vocab, TokenMask::count) as usize;
+        let is_in_mask = |id: &&u32| mask.is_none_or(|mask| mask.allows(**id));
+        let suppressed = self.suppressed.iter().filter(is_in_mask).count();
+        self.max_candidates()
+            .min(in_mask.saturating_sub(suppressed))
     }
 
     /// Returns token `index`, given its candidates.
@@ -264,6 +278,14 @@ impl Chooser {
             // Clamping changes the bound for no logit within its range, and keeps the head's
             // equation below p.
             *bound = largest.clamp(-LOGIT_TOP - 1, LOGIT_TOP) as i32;
+        }
+        // A suppressed token has a padding token's logit, so it gets that token's bound. Its gap to
+        // the largest bound would be one that the one-witness circuits exclude.
+        for id in &self.suppressed {
+            let offset = id.checked_sub(first);
+            if let Some(bound) = offset.and_then(|offset| bounds.get_mut(offset as usize)) {
+                *bound = 0;
+            }
         }
     }
 

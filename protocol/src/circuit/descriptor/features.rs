@@ -45,6 +45,9 @@ pub struct LayerFeatures {
     /// Whether attention's weights sum to 2^20 in place of 2^15. A long text has many keys whose
     /// weights would otherwise round to zero.
     pub fine_attention: bool,
+    /// The tokens that the head which follows never chooses, in ascending order. Only the last layer
+    /// can have any.
+    pub suppressed_tokens: Vec<u32>,
     /// A dense block beside the experts. It needs post-norms.
     #[doc(hidden)]
     pub dense_block: Option<DenseBlock>,
@@ -338,6 +341,10 @@ impl Int16Model {
                 "extended precision",
             ),
             (any(|f| f.fine_attention), "fine attention"),
+            (
+                any(|f| !f.suppressed_tokens.is_empty()),
+                "suppressed tokens",
+            ),
             (self.has_layer_features(), "layer features"),
         ]
         .into_iter()

@@ -21,6 +21,7 @@ mod params;
 mod sections;
 mod sigmoid;
 mod slice;
+mod suppressed;
 
 pub use bias::{BIAS_RADIX, Bias};
 pub use decoder::{

@@ -27,6 +27,7 @@ const VALUE_NORM_TAG: u32 = 18;
 const LATENTS_TAG: u32 = 19;
 const SIGMOID_ROUTING_TAG: u32 = 20;
 const FINE_ATTENTION_TAG: u32 = 21;
+const SUPPRESSED_TOKENS_TAG: u32 = 22;
 const DENSE_BLOCK_TAG: u32 = 23;
 const DELTA_SLICE_TAG: u32 = 25;
 const OUTPUT_GATE_TAG: u32 = 26;
@@ -230,6 +231,10 @@ impl LayerFeatures {
             words.extend(routing.bias.iter().map(|bias| bias.cast_unsigned()));
         }
         words.extend(self.fine_attention.then_some(FINE_ATTENTION_TAG));
+        if !self.suppressed_tokens.is_empty() {
+            words.extend([SUPPRESSED_TOKENS_TAG, self.suppressed_tokens.len() as u32]);
+            words.extend(&self.suppressed_tokens);
+        }
         if let Some(block) = &self.dense_block {
             words.extend([DENSE_BLOCK_TAG, block.inner]);
             words
@@ -309,6 +314,10 @@ impl LayerFeatures {
                     features.sigmoid_routing = Some(routing);
                 }
                 FINE_ATTENTION_TAG => features.fine_attention = true,
+                SUPPRESSED_TOKENS_TAG => {
+                    let ids = (0..words.word()?).map(|_| words.word());
+                    features.suppressed_tokens = ids.collect::<Option<_>>()?;
+                }
                 DENSE_BLOCK_TAG => features.dense_block = Some(words.dense_block()?),
                 DELTA_SLICE_TAG => {
                     features.slice = Some(Slice::Delta);

@@ -171,7 +171,32 @@ pub(super) fn check_across_layers(
     {
         return Err("a cap on logits is too large, not in the last layer, or meets a biased head");
     }
+    check_suppressed_tokens(model, layers)?;
     check_frequency_sets(model, layers)
+}
+
+/// Checks that the suppressed tokens have one encoding, leave a token to choose, and have no biases,
+/// which would move their logits out of the head's range.
+fn check_suppressed_tokens(
+    model: &Int16Model,
+    layers: &[LayerParams<'_>],
+) -> Result<(), &'static str> {
+    let mut lists = layers.iter().map(|layer| &layer.features.suppressed_tokens);
+    let ids = lists.next_back().map_or(&[][..], Vec::as_slice);
+    if lists.any(|list| !list.is_empty()) {
+        return Err("suppressed tokens are not in the last layer");
+    }
+    let Some(&last) = ids.last() else {
+        return Ok(());
+    };
+    if !ids.is_sorted_by(|a, b| a < b) || last >= model.vocab || ids.len() == model.vocab as usize {
+        return Err("suppressed tokens must be a part of the vocabulary, in ascending order");
+    }
+    let has_bias = |&id: &u32| model.head.bias.get(id as usize).is_some_and(|&it| it != 0);
+    if ids.iter().any(has_bias) {
+        return Err("a suppressed token has a bias");
+    }
+    Ok(())
 }
 
 /// Limits the number of distinct sets of rotary frequencies, because the verifier computes a table

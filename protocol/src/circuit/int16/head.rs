@@ -27,7 +27,8 @@ use super::projection::{Projection, ProjectionInput};
 use super::{Context, boundary, claim_input, norm, soft_cap};
 use std::sync::Arc;
 
-/// The logit assigned to padding indices beyond the vocabulary. It is below every real logit.
+/// The logit of padding indices beyond the vocabulary, and of suppressed tokens. It is below every
+/// real logit.
 pub const ABSENT: i32 = -(1 << 29);
 /// Largest magnitude of a logit, which registration proves from the weights.
 pub const LOGIT_TOP: i64 = (1 << 29) - (1 << 16);
@@ -191,16 +192,13 @@ pub fn best_offset(sampled: bool) -> i64 {
 }
 
 /// Returns the target token of padding rows. Their normalised stream is zero, so their logits equal
-/// the biases, and the token is the smallest index of the largest bias. That index would leak
-/// information about hidden biases, so hidden biases are not added in padding rows.
+/// the biases, and the token is the smallest index of the largest bias among those that are not
+/// suppressed. That index would leak information about hidden biases, so hidden biases are not added
+/// in padding rows.
 #[must_use]
 pub fn padding_token(model: &Int16Model) -> u32 {
-    let biases = model
-        .head
-        .bias
-        .iter()
-        .take(model.vocab as usize)
-        .zip(0u32..);
+    let offsets = model.logit_offsets(&model.head.bias);
+    let biases = offsets.iter().take(model.vocab as usize).zip(0u32..);
     biases
         .fold(
             (i32::MIN, 0),
@@ -279,6 +277,7 @@ fn constrain_argmax(
     let low_log = mass_table.map_or(GAP_LOGS[0], |_| MASS_GAP_LOGS[0]);
     let mut gaps = [Vec::new(), Vec::new()];
     let mut mass_limbs = Vec::new();
+    let suppressed = model.suppressed_tokens();
     for i in 0..logits.count {
         let name = format!("gap.{}", block_index * logits.count + i);
         let low_part =
@@ -299,10 +298,11 @@ fn constrain_argmax(
             |target| target.indicator_before(i),
         );
         let real_tokens = (model.vocab.saturating_sub(first_token) as usize).min(1 << logits.log);
-        let absent: Vec<i32> = (0..1usize << logits.log)
-            .map(|j| if j < real_tokens { 0 } else { ABSENT })
+        let is_absent = |id: u32| id >= model.vocab || suppressed.binary_search(&id).is_ok();
+        let absent: Vec<i32> = (first_token..first_token + (1 << logits.log))
+            .map(|id| if is_absent(id) { ABSENT } else { 0 })
             .collect();
-        let absent = if real_tokens < 1 << logits.log {
+        let absent = if absent.contains(&ABSENT) {
             Expr::param(builder.param(&absent))
         } else {
             Expr::default()
@@ -321,8 +321,8 @@ fn constrain_argmax(
             None => sum,
         } + absent;
         let gap = Expr::weighted([(parts[0], 1), (parts[1], 1 << low_log)]);
-        // A real token's logit is within its bound, and the logit of a padding index is exactly
-        // `ABSENT`.
+        // A real token's logit is within its bound, and the logit of a padding index or of a
+        // suppressed token is exactly `ABSENT`.
         let mut window = (-(1 << 29) - LOGIT_TOP - 1 - (1 << 30), 1 << 30);
         let mut difference = best.clone() - logit - is_before_target;
         if sampled {
@@ -345,7 +345,7 @@ fn constrain_argmax(
             difference = offsets.add_to(builder, i, difference);
         }
         if let Some(bounds) = &bounds {
-            // A bound is at least `-LOGIT_TOP - 1`, and a padding token's is 0.
+            // A bound is at least `-LOGIT_TOP - 1`, and that of a padding or suppressed token is 0.
             window.0 = window.0.min(-2 * LOGIT_TOP - 1 - (1 << 30));
             difference = difference + bounds.column(builder, i, logits);
         }

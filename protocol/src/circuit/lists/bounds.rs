@@ -107,7 +107,7 @@ impl LogitBounds {
             }
             let chooser = Chooser::new(&decoding, model, prompt, completion)
                 .map_err(|_| ListsError::Malformed("a decoding does not suit the model"))?;
-            let rows = checked_rows(&chooser, first, &decoding, model.vocab, lists)?;
+            let rows = checked_rows(&chooser, first, &decoding, lists)?;
             answers.push(Some(Answer {
                 chooser,
                 first,
@@ -134,7 +134,7 @@ impl LogitBounds {
     }
 
     /// Returns the bounds of `count` tokens from `first` on, or `None` if the statement lacks the
-    /// row. That of a candidate is its logit, and that of a padding token is 0.
+    /// row. That of a candidate is its logit, and that of a padding or suppressed token is 0.
     #[must_use]
     pub fn of_tokens(&self, token: BoundedToken, first: u32, count: usize) -> Option<Vec<i32>> {
         let (chooser, index, row) = self.row(token)?;
@@ -164,7 +164,6 @@ fn checked_rows(
     chooser: &Chooser,
     first: usize,
     decoding: &Decoding,
-    vocab: u32,
     lists: SequenceLists,
 ) -> Result<Vec<Row>, ListsError> {
     let require = |condition: bool, reason| match condition {
@@ -176,7 +175,7 @@ fn checked_rows(
     for candidates in lists.bounded.unwrap_or_default().candidates {
         let mask = masks.next().filter(|mask| !mask.is_free());
         // The head compares nothing with the mask, so a forbidden candidate must be refused here.
-        let is_allowed = |id: u32| id < vocab && mask.as_ref().is_none_or(|mask| mask.allows(id));
+        let is_allowed = |id: u32| chooser.allows(id, mask.as_ref());
         let are_allowed = candidates.iter().all(|candidate| is_allowed(candidate.id));
         require(are_allowed, "a candidate is not an allowed token")?;
         // With fewer candidates, a prover could shrink top-k wherever it likes.

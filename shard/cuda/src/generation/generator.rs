@@ -351,7 +351,14 @@ impl Generator {
                     .collect(),
                 segments,
             };
-            let output = part.run(&self.model, pass.source, &partial, pass.progress, receiver)?;
+            let output = part.run(
+                &self.model,
+                pass.source,
+                &partial,
+                pass.progress,
+                pass.on_out_of_range,
+                receiver,
+            )?;
             outputs.extend(output.values);
             state = output.state;
         }

@@ -17,12 +17,13 @@ pub(super) fn clipped_activation(spec: &LayerParams<'_>) -> u32 {
     RangeMonitor::clipped_activation(spec).map_or(0, i32::cast_unsigned)
 }
 
-/// Warns of the overflows that the first of `words` report.
-pub(super) fn warn(model: &Int16Model, words: &[i32]) {
+/// Warns of the overflows that the first of `words` report, and calls `on_out_of_range` for each.
+pub(super) fn warn(model: &Int16Model, words: &[i32], on_out_of_range: &dyn Fn()) {
     for (kind, word) in KINDS.into_iter().zip(words) {
         let layer = (!word).cast_unsigned() as usize;
         if let Some(spec) = model.layers.get(layer) {
             RangeMonitor::new(model, layer, &spec.unpack()).warn(kind);
+            on_out_of_range();
         }
     }
 }

@@ -196,6 +196,7 @@ impl Part {
         source: &dyn Source,
         pass: &PartialPass<'_>,
         progress: &dyn Fn(),
+        on_out_of_range: &dyn Fn(),
         receiver: &mut dyn StateReceiver,
     ) -> Result<PartOutput<'_>, GenerationError> {
         let head = model.layers.len() + 1;
@@ -244,7 +245,7 @@ impl Part {
         for row in pass.rows {
             self.record_length(row.cache, row.position as usize + 1);
         }
-        overflow::warn(model, &outputs::overflows(&downloads));
+        overflow::warn(model, &outputs::overflows(&downloads), on_out_of_range);
         if has_head {
             return Ok(PartOutput {
                 values: outputs::tokens_and_logits(&inputs, pass, &downloads),

@@ -187,7 +187,7 @@ impl SegmentLayout {
             }
             SegmentArrays::Head(HeadLayout { projection, cap }) => {
                 let hidden = Biases::from_weights(uploader.weights);
-                let bias = hidden.hidden_or(Bias::Head, &model.head.bias);
+                let bias = &*model.logit_offsets(hidden.hidden_or(Bias::Head, &model.head.bias));
                 let tokens = Indices::from(size.first_token..size.first_token + size.tokens);
                 uploader.values(projection.bias, &tokens.select(bias))?;
                 let inputs = (0..size.width).into();

@@ -237,7 +237,7 @@ pub fn slices<D: Device>(backend: &CudaBackend<D>) {
     assert_layers_match(backend, &model, &[(2, 1)]);
 }
 
-/// Checks a head with capped logits and sampling noise.
+/// Checks a head with capped logits, suppressed tokens and sampling noise.
 pub fn capped_head<D: Device>(backend: &CudaBackend<D>) {
     let shape = Int16Toy {
         fraction: Some(19),
@@ -246,6 +246,7 @@ pub fn capped_head<D: Device>(backend: &CudaBackend<D>) {
     };
     let mut features = LayerFeatures::default();
     features.logit_cap = toy::all_features(&shape).score_cap;
+    features.suppressed_tokens = vec![0, 7, 300];
     let model = model_with(shape, &[features]);
     let input = input_with_lengths(&model, &[(2, 66)]);
     Int16Job::new(&model, input, None).assert_matches_cpu(backend, &[2]);

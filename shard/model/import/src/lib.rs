@@ -28,6 +28,8 @@ mod families;
 pub mod fetch;
 mod fields;
 mod files;
+#[doc(hidden)]
+pub mod generation;
 pub mod heads;
 pub mod layout;
 pub mod multimodal;
@@ -35,6 +37,7 @@ pub mod names;
 pub mod preset;
 #[doc(hidden)]
 pub mod quantised;
+mod released_families;
 mod rope;
 pub mod sentence;
 pub mod slices;
@@ -55,6 +58,8 @@ pub use families::decoder_architectures;
 pub use files::read_json;
 pub use multimodal::omits_vision_tower;
 pub use quantised::dequantised_from;
+#[doc(hidden)]
+pub use released_families::is_new_family;
 pub use sentence::SentenceSettings;
 pub use tokenizer::{MISTRAL_PATTERN, QWEN2_PATTERN, SPACE_MARKER, TextTokenizer};
 

@@ -3,6 +3,7 @@
 //! rather than silently truncated.
 
 mod class;
+mod corrections;
 mod file;
 mod resolve;
 mod special;
@@ -30,7 +31,7 @@ pub struct TextTokenizer {
     bytes: Arc<[u8]>,
     settings: SentenceSettings,
     /// Files whose stored contents differ from the published ones.
-    rewritten: Arc<resolve::Files>,
+    rewritten: Arc<resolve::RewrittenFiles>,
 }
 
 impl TextTokenizer {
@@ -64,6 +65,7 @@ impl TextTokenizer {
         let text = String::from_utf8_lossy(converted.as_deref().unwrap_or(&bytes));
         let rewritten = resolve::rewritten_files(folder, &text, &published.inner)?;
         let tokenizer = rewritten
+            .files
             .get(TOKENIZER_FILE)
             .map_or(Ok(published), |bytes| Self::from_bytes(bytes))?;
         Ok(Self {
@@ -212,8 +214,24 @@ impl TextTokenizer {
     /// are stored in place of the published ones.
     pub fn rewritten_files(&self) -> impl Iterator<Item = (&'static str, &[u8])> {
         self.rewritten
+            .files
             .iter()
             .map(|(name, bytes)| (*name, bytes.as_slice()))
+    }
+
+    /// Returns this tokenizer with the files that releases before 0.2.2 stored, if those lack its end
+    /// token or the template of `chat_template.json`. It gives the same token ids.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn uncorrected(&self) -> Option<Self> {
+        let rewritten = resolve::RewrittenFiles {
+            files: self.rewritten.uncorrected.clone()?,
+            uncorrected: None,
+        };
+        Some(Self {
+            rewritten: Arc::new(rewritten),
+            ..self.clone()
+        })
     }
 
     /// Returns whether `ids` begin and end with the special tokens that [`Self::encode`] puts

@@ -128,10 +128,19 @@ pub(crate) fn check_segment_numbered(
                 descriptor.width as usize,
                 descriptor.vocab as usize,
             )?;
+            let biases = hidden_biases.hidden_or(Bias::Head, &descriptor.head.bias);
+            for id in descriptor.suppressed_tokens() {
+                // Its logit must be exactly that of a padding token.
+                let id = id as usize;
+                let weights = int16_row(matrix, id).into_iter().map(i64::from);
+                let values = weights.chain(biases.get(id).map(|&bias| bias.into()));
+                let largest = values.map(i64::abs).max().unwrap_or(0);
+                check_bound("a suppressed token of the head", id, largest, 0)?;
+            }
             check_norm_reader(
                 "head",
                 matrix,
-                hidden_biases.hidden_or(Bias::Head, &descriptor.head.bias),
+                biases,
                 (descriptor.logit_cap()).map_or(logit_bound(descriptor.has_one_witness()), |_| {
                     CAPPED_LOGIT_BOUND
                 }),

@@ -13,6 +13,7 @@ use crate::graph::decoder_forward as float;
 use crate::infer::InferError;
 use crate::infer::int16::{self as integer, LayerState, LogitCap, row_range};
 use crate::store::StoreError;
+use crate::suppress::lower_logits;
 use crate::weights::SegmentWeights;
 use crate::{StoredModel, WeightSource as _};
 use obelysk_protocol::circuit::PublicInput;
@@ -102,10 +103,12 @@ pub fn measure(
     let compare = |window: &Range<usize>| -> Result<LengthFidelity, FidelityError> {
         let [standard, fine] = runs.each_ref().map(|run| run.logits(&head, window));
         let (standard, fine) = (standard?, fine?);
-        let reference = match &float_run {
+        let mut reference = match &float_run {
             Some(run) => run.logits(window)?,
             None => fine.to_floats(),
         };
+        let suppressed = descriptor.suppressed_tokens();
+        lower_logits(&mut reference, window.len(), descriptor.vocab, &suppressed);
         // A cap that is not part of the proved function applies only next to the float model's.
         let cap = float.and_then(|graph| graph.config.logit_cap);
         let cap = cap.filter(|_| descriptor.logit_cap().is_none());
@@ -212,6 +215,9 @@ impl IntegerRun {
             integer::head_accumulators(&self.descriptor, head, &part.state, &part.input)?;
         let cap = LogitCap::new(&self.descriptor);
         sums.iter_mut().for_each(|sum| *sum = cap.apply(*sum));
+        let stride = sums.len() / self.descriptor.head_outputs();
+        let suppressed = self.descriptor.suppressed_tokens();
+        lower_logits(&mut sums, stride, self.descriptor.vocab, &suppressed);
         Ok(Logits {
             descriptor: &self.descriptor,
             positions: window.len(),

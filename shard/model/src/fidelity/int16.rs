@@ -12,6 +12,7 @@ use crate::import::DecoderSpec;
 use crate::infer::InferError;
 use crate::infer::int16::{self as integer, padded_rows};
 use crate::quantise::int16::Rotation;
+use crate::suppress::lower_logits;
 use crate::weights::{IntegerModel, SegmentWeights};
 use obelysk_protocol::circuit::descriptor::{Int16Model, SoftCap};
 use obelysk_protocol::circuit::int16::ScoreCapTable;
@@ -108,6 +109,16 @@ impl StreamPair {
     }
 }
 
+/// How the head's accumulators become logits. A descriptor has these only with its last layer.
+#[derive(Clone, Copy)]
+pub(crate) struct HeadFormat<'a> {
+    /// Fractional bits of an integer logit.
+    pub fraction: i32,
+    /// The integer model's own cap on logits.
+    pub cap: Option<SoftCap>,
+    pub suppressed: &'a [u32],
+}
+
 impl DecoderTotals {
     /// Adds all texts, reading each float layer once.
     pub(super) fn add_int16_texts(
@@ -152,23 +163,29 @@ impl DecoderTotals {
             graph,
             descriptor,
             head,
-            fraction,
-            descriptor.logit_cap(),
+            HeadFormat {
+                fraction,
+                cap: descriptor.logit_cap(),
+                suppressed: &descriptor.suppressed_tokens(),
+            },
             &stream_pairs,
         )
     }
 
-    /// Adds the logits of texts that have passed all layers; `fraction` is the number of fraction
-    /// bits of an integer logit, and `cap` is the integer model's own cap on logits.
+    /// Adds the logits of texts that have passed all layers.
     pub fn add_logits(
         &mut self,
         graph: &FloatDecoder,
         descriptor: &Int16Model,
         weights: &SegmentWeights,
-        fraction: i32,
-        cap: Option<SoftCap>,
+        format: HeadFormat<'_>,
         texts: &[StreamPair],
     ) -> Result<(), FidelityError> {
+        let HeadFormat {
+            fraction,
+            cap,
+            suppressed,
+        } = format;
         let float_head = graph.head().map_err(crate::graph::FloatError::from)?;
         let table = cap.map(ScoreCapTable::new);
         for text in texts {
@@ -177,12 +194,16 @@ impl DecoderTotals {
             if let Some(table) = &table {
                 integer.iter_mut().for_each(|sum| *sum = table.apply(*sum));
             }
-            let float = float::logits_by_id(graph, &float_head, &text.float, text.input.tokens())?;
+            let tokens = text.input.tokens();
+            let mut float = float::logits_by_id(graph, &float_head, &text.float, tokens)?;
+            let integer_stride = integer.len() / descriptor.head_outputs();
+            lower_logits(&mut float, tokens, descriptor.vocab, suppressed);
+            lower_logits(&mut integer, integer_stride, descriptor.vocab, suppressed);
             let comparisons = LogitPair {
                 next_ids: &text.input.ids[1..],
                 float: &float,
                 integer: &integer,
-                integer_stride: integer.len() / descriptor.head_outputs(),
+                integer_stride,
                 bias: &descriptor.head.bias,
                 unit: 2f64.powi(-fraction),
                 cap: graph.config.logit_cap.filter(|_| cap.is_none()),

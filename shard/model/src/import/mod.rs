@@ -27,6 +27,9 @@ pub use obelysk_import::{
 pub use tensors::{FloatTensor, TensorStore};
 
 #[doc(hidden)]
+pub use obelysk_import::{generation, is_new_family};
+
+#[doc(hidden)]
 pub use crate::compat::import::*;
 
 pub(crate) use obelysk_import::{

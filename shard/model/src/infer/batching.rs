@@ -18,6 +18,7 @@ use obelysk_protocol::circuit::decoding::{Chooser, Decoding, DecodingError};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::circuit::lists::{TokenMask, Truncation};
 use obelysk_protocol::circuit::sampling::{Noise, Sampling};
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of rows (tokens) per step. This bounds the memory used to prefill long prompts
@@ -319,9 +320,12 @@ impl<'d> BatchGenerator<'d> {
     /// Chooses a sequence's next tokens from `mask`, which replaces any earlier mask.
     ///
     /// # Errors
-    /// Fails unless the model is an int16 decoder, and the mask fits its vocabulary.
+    /// Fails unless the model is an int16 decoder, and the mask fits its vocabulary and allows a token
+    /// that is not suppressed.
     pub fn set_mask(&mut self, sequence: usize, mask: TokenMask) -> Result<(), InferError> {
-        let fits = self.int16_model.is_some_and(|model| mask.fits(model.vocab));
+        let fits = self.int16_model.is_some_and(|model| {
+            mask.fits(model.vocab) && !mask.allows_only(&model.suppressed_tokens())
+        });
         if !fits {
             return Err(InferError::Kind(
                 "generation".to_owned(),
@@ -331,6 +335,13 @@ impl<'d> BatchGenerator<'d> {
         self.awaiting_mask.remove(&sequence);
         self.masks.insert(sequence, mask);
         Ok(())
+    }
+
+    /// Returns whether a value has left its calibrated range in one of a sequence's tokens so far,
+    /// including those from the prefix cache. Its answer may then differ from the float model's.
+    #[doc(hidden)]
+    pub fn is_out_of_range(&mut self, sequence: usize) -> bool {
+        self.session.sequences().is_out_of_range(sequence)
     }
 
     /// Removes a sequence. Its index may be reused.
@@ -431,8 +442,18 @@ impl<'d> BatchGenerator<'d> {
             && !offloaded.is_on_cpu
         {
             let choices = choices(&self.choosers, &self.masks, tokens, &positions, output_rows);
-            let error = match offloaded.step(source, tokens, &positions, output_rows, &choices) {
+            let is_out_of_range = Cell::new(false);
+            let mark = || is_out_of_range.set(true);
+            let outcome = offloaded.step(source, tokens, &positions, output_rows, &choices, &mark);
+            let error = match outcome {
                 Ok(ids) => {
+                    // An accelerator does not say which row it was, so all count as affected.
+                    if is_out_of_range.get() {
+                        let sequences = self.session.sequences();
+                        for (token, &position) in tokens.iter().zip(&positions) {
+                            sequences.mark_out_of_range(token.sequence, position);
+                        }
+                    }
                     self.session.sequences().advance_lengths(tokens);
                     return Ok(ids);
                 }

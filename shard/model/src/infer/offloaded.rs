@@ -73,7 +73,7 @@ impl<'d> OffloadedSequences<'d> {
     }
 
     /// Appends `tokens` at `positions` of their sequences, and returns the token that follows each
-    /// of `output_rows`.
+    /// of `output_rows`. `on_out_of_range` is that of a [`Pass`].
     pub fn step(
         &mut self,
         source: &dyn Source,
@@ -81,6 +81,7 @@ impl<'d> OffloadedSequences<'d> {
         positions: &[u32],
         output_rows: &[u32],
         choices: &[Choice<'_>],
+        on_out_of_range: &dyn Fn(),
     ) -> Result<Vec<u32>, GenerationError> {
         let rows: Vec<Row> = tokens
             .iter()
@@ -101,6 +102,7 @@ impl<'d> OffloadedSequences<'d> {
             output: PassOutput::Tokens(&requests),
             source,
             progress: &|| (),
+            on_out_of_range,
         })?;
         let ids = logits::tokens_of_output(self.model, choices, &requests, &output)?;
         for token in tokens {

@@ -3,6 +3,7 @@
 
 use super::int16::delta::RecurrentCache;
 use super::{InferError, check_vocabulary};
+use std::collections::BTreeMap;
 
 /// A token to append to a sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +62,8 @@ pub(super) struct Sequences {
     recurrent: Vec<Vec<RecurrentCache>>,
     /// The empty KV cache that a new sequence starts with in each layer.
     empty_cache: Vec<KvHeadCache>,
+    /// The first position at which a value left its calibrated range, for each sequence that has one.
+    first_out_of_range: BTreeMap<usize, u32>,
 }
 
 impl Sequences {
@@ -73,6 +76,7 @@ impl Sequences {
             caches: vec![vec![empty_cache.clone(); count]; limits.layers],
             recurrent: vec![vec![RecurrentCache::default(); count]; limits.layers],
             empty_cache,
+            first_out_of_range: BTreeMap::new(),
         }
     }
 
@@ -95,6 +99,7 @@ impl Sequences {
     pub fn leave(&mut self, sequence: usize) {
         if let Some(length) = self.lengths.get_mut(sequence) {
             *length = None;
+            self.first_out_of_range.remove(&sequence);
             self.caches
                 .iter_mut()
                 .for_each(|layer| layer[sequence].clone_from(&self.empty_cache));
@@ -124,6 +129,20 @@ impl Sequences {
             layer[to] = heads.map(|head| head.prefix(positions, length)).collect();
         }
         self.lengths[to] = Some(positions);
+        let first = self.first_out_of_range.get(&from).copied();
+        if let Some(position) = first.filter(|&first| (first as usize) < positions) {
+            self.mark_out_of_range(to, position);
+        }
+    }
+
+    /// Records that a value left its calibrated range. Call it in the order of positions.
+    pub fn mark_out_of_range(&mut self, sequence: usize, position: u32) {
+        self.first_out_of_range.entry(sequence).or_insert(position);
+    }
+
+    /// Returns whether a value has left its calibrated range at any position of a sequence.
+    pub fn is_out_of_range(&self, sequence: usize) -> bool {
+        self.first_out_of_range.contains_key(&sequence)
     }
 
     /// Frees the room that a sequence's KV caches have for further tokens.

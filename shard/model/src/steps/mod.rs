@@ -17,6 +17,7 @@
 //! and plan. A record is identical on every CPU and with any number of threads. Steps write no
 //! files and compute no commitments; the caller does both, on one machine or on many.
 
+mod chats;
 mod plan;
 mod record;
 mod slices;
@@ -31,10 +32,11 @@ pub(crate) use plan::{SAMPLE_CHUNKS, step_memory_bytes, table_weights};
 use crate::check::int16::{check_descriptor, check_segment_numbered};
 use crate::fidelity::FidelityError;
 use crate::fidelity::decoder::DecoderTotals;
-use crate::fidelity::int16::{LayerPair, StreamPair};
+use crate::fidelity::int16::{HeadFormat, LayerPair, StreamPair};
 use crate::graph::decoder::FloatDecoder;
 use crate::import::{ByteRange, ImportError, TensorStore};
 use crate::quantise::{QuantiseError, int16};
+use crate::suppress::clear_rows;
 use crate::weights::SegmentWeights;
 use record::Description;
 use thiserror::Error;
@@ -223,12 +225,17 @@ impl Steps {
             } else {
                 Vec::new()
             };
-            let head = int16::quantise_head(
+            let mut head = int16::quantise_head(
                 self.float_model(),
                 &descriptor,
                 &descriptor.head.norm,
                 &input,
             )?;
+            clear_rows(
+                &mut head.matrix,
+                &mut head.spec.bias,
+                plan.suppressed_tokens(),
+            );
             descriptor.head = head.spec;
             logit_fraction = head.fraction;
             logit_cap = head.cap;
@@ -291,8 +298,11 @@ impl Steps {
                 &self.graph,
                 &descriptor,
                 weights,
-                logit_fraction,
-                logit_cap,
+                HeadFormat {
+                    fraction: logit_fraction,
+                    cap: logit_cap,
+                    suppressed: plan.suppressed_tokens(),
+                },
                 &chunks,
             )?;
             return Ok(MeasureOutput {

@@ -2,7 +2,7 @@
 //! steps that need no weights. Steps exchange their results as records, which are checksummed byte
 //! strings (see the parent module).
 
-use super::{StepError, slices};
+use super::{StepError, chats, slices};
 use crate::bounds::NORM_EPS_MIN;
 use crate::check::{CheckError, Checker};
 use crate::fidelity::{self, DecoderFidelity, FidelityError};
@@ -192,6 +192,12 @@ pub struct Plan {
     pub(super) rotation: Option<Rotation>,
     /// See [`Self::with_extended_precision`].
     pub(super) is_extended: bool,
+    /// The tokens that the model's settings suppress, in ascending order.
+    suppressed_tokens: Vec<u32>,
+    /// See [`import::is_new_family`].
+    is_new_family: bool,
+    /// The number of templated chats with which `calibration` ends.
+    chats: usize,
     /// Token sequences of the calibration text.
     pub(super) calibration: Vec<Vec<u32>>,
     /// Chunks of the test text, each of at least two tokens.
@@ -232,11 +238,19 @@ impl Plan {
         let layout = Descriptor::Language(dimensions.clone());
         let texts = Texts::from_folder(folder)?;
         let window = CALIBRATION_SEQUENCE_TOKENS.min(config.positions);
-        let calibration =
+        let mut calibration =
             tokenizer.encode_chunks(&texts.calibration, window, MAX_CALIBRATION_SEQUENCES)?;
         if calibration.is_empty() {
             return Err(QuantiseError::from(FloatError::Empty).into());
         }
+        let is_new_family = import::is_new_family(folder);
+        let mut chats = 0;
+        if is_new_family {
+            let sequences = chats::sequences(folder, &config, &tokenizer);
+            chats = sequences.len();
+            calibration.extend(sequences);
+        }
+        let suppressed_tokens = import::generation::suppressed_tokens(folder, config.vocab)?;
         let test_chunks = select_evenly(
             full_test_text(&config, &tokenizer, &texts)?,
             test_pieces(&config),
@@ -259,6 +273,9 @@ impl Plan {
             slice_weights: None,
             parent_digest: None,
             dimensions,
+            suppressed_tokens,
+            is_new_family,
+            chats,
             calibration,
             test_chunks,
         }
@@ -276,6 +293,47 @@ impl Plan {
         files: &BTreeMap<String, u64>,
     ) -> Result<TensorStore, ImportError> {
         TensorStore::from_encoded_source(source, files, &self.encoding)
+    }
+
+    /// Reads the settings of generation as releases before 0.2.2 did: without suppressed tokens, the
+    /// tokenizer's end token and `chat_template.json`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn uncorrected(mut self) -> Self {
+        self.suppressed_tokens.clear();
+        self.tokenizer = self.tokenizer.uncorrected().unwrap_or(self.tokenizer);
+        self.with_new_digest()
+    }
+
+    /// Returns the tokens that the integer model suppresses. They are a layer feature, so format 2
+    /// has none.
+    pub(super) fn suppressed_tokens(&self) -> &[u32] {
+        if self.dimensions.has_one_witness() {
+            &self.suppressed_tokens
+        } else {
+            &[]
+        }
+    }
+
+    /// Returns whether the model's family was added after release 0.2.1, and so has other defaults.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_new_family(&self) -> bool {
+        self.is_new_family
+    }
+
+    /// Returns whether the plan has [the rotated basis](Self::with_rotated_basis).
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_rotated(&self) -> bool {
+        self.rotation.is_some()
+    }
+
+    /// Returns whether the plan has [extended precision](Self::with_extended_precision).
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_extended(&self) -> bool {
+        self.is_extended
     }
 
     /// Measures fidelity on the full test text even if the model is large. This changes the report,
@@ -392,6 +450,12 @@ impl Plan {
         if self.is_extended {
             self.digest = blake3::derive_key("obelysk plan extended", &self.digest);
         }
+        if !self.suppressed_tokens().is_empty() {
+            let ids = self.suppressed_tokens().iter();
+            let bytes: Vec<u8> = ids.flat_map(|id| id.to_le_bytes()).collect();
+            let key = blake3::derive_key("obelysk plan suppressed", &self.digest);
+            self.digest = blake3::keyed_hash(&key, &bytes).into();
+        }
         if self.config.is_sliced() {
             let sizes = (0..self.config.layers)
                 .flat_map(|index| self.config.layer_weights(index).to_le_bytes());
@@ -414,11 +478,17 @@ impl Plan {
     }
 
     /// Returns the plan that has `digest`, if it is this plan, its sample or its form with the full
-    /// test text, or one of these in the rotated basis or with extended precision.
+    /// test text, or one of these in the rotated basis, with extended precision or without its
+    /// suppressed tokens.
     #[must_use]
     pub fn find_by_digest(&self, digest: &[u8; 32]) -> Option<Self> {
         self.find_basis(digest)
             .or_else(|| self.clone().with_extended_precision().find_basis(digest))
+            .or_else(|| {
+                let has_suppressed = !self.suppressed_tokens().is_empty();
+                let uncorrected = has_suppressed.then(|| self.clone().uncorrected())?;
+                uncorrected.find_by_digest(digest)
+            })
     }
 
     fn find_basis(&self, digest: &[u8; 32]) -> Option<Self> {
@@ -612,6 +682,7 @@ impl Plan {
                 .extend(self.is_layer(segment).then_some(cosines));
         }
         int16::set_logit_cap(&mut model, head.logit_cap);
+        model.set_suppressed_tokens(self.suppressed_tokens());
         let fidelity = totals.report()?;
         let report = fidelity::stored_report(&fidelity);
         let mut report = fidelity::with_source_format(report, self.encoding.name.as_deref());
@@ -644,13 +715,11 @@ impl Plan {
             files.retain(|file| manifest::is_tokenizer_or_generation_file(&file.name));
             return manifest::from_files(files);
         }
-        manifest::for_model_in_basis(
-            files,
-            &self.options,
-            &self.texts,
-            report,
-            self.rotation.is_some(),
-        )
+        let choices = manifest::PlanChoices {
+            rotated: self.rotation.is_some(),
+            chats: self.chats,
+        };
+        manifest::for_planned_model(files, &self.options, &self.texts, report, choices)
     }
 }
 

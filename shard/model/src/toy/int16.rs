@@ -167,6 +167,9 @@ pub(super) fn build(toy: &Int16Toy, features: &[LayerFeatures]) -> IntegerModel 
         }
         super::features::add_matrices(&mut rng, toy, &descriptor, layer, &mut segment.matrices);
     }
+    let suppressed = descriptor.suppressed_tokens();
+    let head = &mut weights.segments[descriptor.layers.len() + 1].matrices[0];
+    crate::suppress::clear_rows(head, &mut descriptor.head.bias, &suppressed);
     let mut model = IntegerModel {
         descriptor: Descriptor::Language(descriptor),
         weights,

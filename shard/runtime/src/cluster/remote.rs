@@ -116,8 +116,19 @@ impl ClusterClient {
         &self,
         host: &dyn Host,
         model: &ModelFolder,
-        mut request: Request,
+        request: Request,
     ) -> Result<Vec<Vec<u32>>, Error> {
+        let prompts = self.complete_prompts(host, model, request)?;
+        Ok(prompts.into_iter().map(|it| it.completion).collect())
+    }
+
+    /// Like [`Self::complete`], but returns the prompts with their completions.
+    pub(crate) fn complete_prompts(
+        &self,
+        host: &dyn Host,
+        model: &ModelFolder,
+        mut request: Request,
+    ) -> Result<Vec<Prompt>, Error> {
         request.draft.clone_from(&self.draft);
         let tokenizer = ModelFiles::of(model).tokenizer().ok();
         let bar = host.bar(
@@ -147,19 +158,13 @@ impl ClusterClient {
         ));
         bar.finish();
         outcome?.map_err(ClusterError::Service)?;
-        let completions: Vec<Vec<u32>> = request
-            .prompts
-            .into_iter()
-            .map(|prompt| prompt.completion)
-            .collect();
-        if completions
-            .iter()
-            .flatten()
+        if (request.prompts.iter())
+            .flat_map(|prompt| &prompt.completion)
             .any(|id| *id >= model.registered.descriptor.vocab())
         {
             return Err(ClusterError::TokenOutsideVocabulary.into());
         }
-        Ok(completions)
+        Ok(request.prompts)
     }
 
     /// Completes a prompt on the nodes, with one token from each mask.
@@ -171,7 +176,8 @@ impl ClusterClient {
     ) -> Result<Vec<u32>, Error> {
         let masks = masks.to_vec();
         let next_mask = move |completion: &[u32]| masks.get(completion.len()).cloned();
-        self.complete_constrained(model, prompt, Vec::new(), Box::new(next_mask))
+        let prompt = self.complete_constrained(model, prompt, Vec::new(), Box::new(next_mask))?;
+        Ok(prompt.completion)
     }
 
     /// Completes a prompt with any decoding on the nodes, and asks `next_mask` for each token's mask.
@@ -183,7 +189,7 @@ impl ClusterClient {
         prompt: Prompt,
         end_tokens: Vec<u32>,
         next_mask: Box<NextMask<'static>>,
-    ) -> Result<Vec<u32>, Error> {
+    ) -> Result<Prompt, Error> {
         let mut request = Request::new(model.id, vec![prompt], end_tokens);
         let vocab = model.registered.descriptor.vocab();
         block_on(generate::generate_masked(
@@ -193,11 +199,11 @@ impl ClusterClient {
             &mut |_| (),
         ))?
         .map_err(ClusterError::Service)?;
-        let completion = request.prompts.remove(0).completion;
-        if completion.iter().any(|id| *id >= vocab) {
+        let prompt = request.prompts.remove(0);
+        if prompt.completion.iter().any(|id| *id >= vocab) {
             return Err(ClusterError::TokenOutsideVocabulary.into());
         }
-        Ok(completion)
+        Ok(prompt)
     }
 
     /// Measures completions on the nodes. Each result is that of

@@ -5,12 +5,13 @@
 use crate::Error;
 use crate::cluster::remote::has_weights;
 use crate::host::Host;
-use crate::models::defaults::{Defaults, RELEASES, version_of};
+use crate::models::defaults::{Defaults, recipes, version_of};
 use crate::models::home::HomeFolder;
 use crate::models::local_source::LocalSource;
 use crate::models::model_folder::ModelFolder;
 use crate::models::reproduce::{Reproduced, Target};
 use crate::models::{known, sources};
+use crate::register::corrections::was_misread;
 use crate::register::{self, Format, RegisterOptions, Security, Suite, Trees, Weights};
 use std::path::Path;
 
@@ -42,11 +43,15 @@ pub(crate) fn find(
     if pinned.matches(&base) || base.registered.epoch.is_some() {
         return None;
     }
+    let is_local = home.model(model).is_ok_and(|folder| folder == base.path);
+    let source = home.source_of(&base).filter(|_| is_local);
     let search = Search {
         host,
         home,
         name: hex::encode([&base.id[..16], &pinned.id[..16]].concat()),
-        is_local: home.model(model).is_ok_and(|folder| folder == base.path),
+        is_local,
+        was_misread: (source.as_deref()).is_some_and(|it| was_misread(home, it) == Some(true)),
+        source,
         suite: [Suite::Blake2s, Suite::Poseidon252]
             .into_iter()
             .find(|suite| suite.id() == base.registered.suite())?,
@@ -54,12 +59,12 @@ pub(crate) fn find(
         pinned,
     };
     let candidates = || {
-        let releases = RELEASES.iter().rev();
+        let releases = recipes().filter(|it| search.was_misread || !it.obeys_generation_settings);
         releases.filter(|defaults| pinned.trees.is_none_or(|t| t == search.trees(defaults)))
     };
     let found_by = |defaults: &Defaults, model| Reproduced {
         model,
-        release: Some(defaults.release),
+        release: Some(defaults.name()),
     };
     candidates()
         .find_map(|defaults| Some(found_by(defaults, search.cached(defaults)?)))
@@ -88,6 +93,10 @@ struct Search<'a> {
     base: ModelFolder,
     /// Whether it is in the home folder. Any other folder may have come from the prover.
     is_local: bool,
+    /// The source from which it was registered here, if that was recorded.
+    source: Option<String>,
+    /// Whether releases before 0.2.2 misread that source's settings of generation.
+    was_misread: bool,
     suite: Suite,
     pinned: Target,
     /// The result's name in the cache.
@@ -107,15 +116,16 @@ impl Search<'_> {
 
     /// Tries the weights and then the source, as far as they could give another id than `base` has.
     fn compute(&self, label: &str, defaults: &Defaults) -> Option<ModelFolder> {
-        let release = version_of(defaults.release);
+        let release = version_of(defaults.name());
         let descriptor = &self.base.registered.descriptor;
         let has_other_trees = self.trees(defaults) != Trees::of(&self.base.registered);
         let has_later_format = defaults.recipe.format == Format::V2
             && descriptor.int16().is_some()
             && Format::of(descriptor) != Format::V2;
         let converts = has_other_trees && !has_later_format && has_weights(&self.base);
-        let quantises_alike = defaults.recipe.format == self.home.defaults().recipe.format;
-        let source = self.home.source_of(&self.base).filter(|_| self.is_local);
+        let quantises_alike =
+            defaults.recipe.format == self.home.defaults().recipe.format && !self.was_misread;
+        let source = self.source.clone();
         if has_later_format && source.is_none() {
             self.host.note(&format!(
                 "if the id is that of release {release}, register the source of `{label}` again \
@@ -160,7 +170,12 @@ impl Search<'_> {
             Origin::Source(source) => {
                 let int8 = Weights::of(&registered.descriptor).filter(|&w| w == Weights::Int8);
                 let source = LocalSource::open(self.host, self.home, source)?;
-                run(source.folder(), options.weights(int8))?
+                let mut options = options.weights(int8);
+                // Recipes of one `release` differ in nothing else, so the user's choices still apply.
+                if self.was_misread && self.trees(defaults) == Trees::of(registered) {
+                    options = options.quantising_like(&self.base);
+                }
+                run(source.folder(), options)?
             }
         };
         if !self.pinned.matches(&model) {

@@ -42,6 +42,31 @@ pub struct Generation<'a> {
     pub ignore_eos: bool,
 }
 
+/// The result of [`complete_all`].
+#[doc(hidden)]
+pub struct Completions {
+    /// The prompts with their completions.
+    pub tokens: Tokens,
+    /// For each of them, whether a value left the model's calibrated range.
+    pub out_of_range: Vec<bool>,
+}
+
+/// The completion of one prompt.
+#[derive(Clone, Default)]
+struct Completion {
+    ids: Vec<u32>,
+    is_out_of_range: bool,
+}
+
+impl From<RemotePrompt> for Completion {
+    fn from(prompt: RemotePrompt) -> Self {
+        Self {
+            ids: prompt.completion,
+            is_out_of_range: prompt.is_out_of_range,
+        }
+    }
+}
+
 /// Fails unless the model is a decoder.
 pub fn require_decoder(model: &ModelFolder) -> Result<(), Error> {
     if model.registered.descriptor.generates() {
@@ -78,7 +103,7 @@ pub fn complete_all(
     generation: Generation<'_>,
     remote: Option<&ClusterClient>,
     devices: &GenerationDevices,
-) -> Result<Tokens, Error> {
+) -> Result<Completions, Error> {
     let descriptor = &model.registered.descriptor;
     let eos = if generation.ignore_eos {
         Vec::new()
@@ -121,7 +146,17 @@ pub fn complete_all(
         outcome?;
     }
     let mut tokens = Tokens::default();
-    for (prompt, completion) in prompts.iter().zip(completions) {
+    let out_of_range: Vec<bool> = completions.iter().map(|it| it.is_out_of_range).collect();
+    let affected = out_of_range.iter().filter(|&&it| it).count();
+    if affected > 0 {
+        host.note(&format!(
+            "in {affected} of {} answers a value left the model's calibrated range, so they may \
+             differ from the float model's. Proofs remain valid. Register the model again with a \
+             calibration.txt that resembles this input",
+            prompts.len()
+        ));
+    }
+    for (prompt, completion) in prompts.iter().zip(completions.into_iter().map(|it| it.ids)) {
         let sequence = Sequence::greedy(prompt.ids.len() as u32, completion.len() as u32);
         tokens.sequences.push(Sequence {
             sampling: generation.decoding.sampling(),
@@ -129,7 +164,10 @@ pub fn complete_all(
         });
         tokens.ids.extend(prompt.ids.iter().chain(&completion));
     }
-    Ok(tokens)
+    Ok(Completions {
+        tokens,
+        out_of_range,
+    })
 }
 
 /// Checks that one proof holds these prompts with their longest completions.
@@ -199,7 +237,7 @@ fn complete_on_cluster(
     generation: Generation<'_>,
     prompts: &[Prompt],
     eos: &[u32],
-) -> Result<Vec<Vec<u32>>, Error> {
+) -> Result<Vec<Completion>, Error> {
     // Log-probabilities change no token, and are measured afterwards.
     let decoding = generation.decoding.clone().with_top_logprobs(None);
     let prompts = prompts.iter().map(|prompt| {
@@ -207,13 +245,14 @@ fn complete_on_cluster(
     });
     let Some(start_masks) = generation.masks else {
         let request = Request::new(model.id, prompts.collect(), eos.to_vec());
-        return remote.complete(host, model, request);
+        let prompts = remote.complete_prompts(host, model, request)?;
+        return Ok(prompts.into_iter().map(Completion::from).collect());
     };
     // A stream carries the masks of only one completion.
     let bar = host.bar(prompts.len(), "generating");
     let complete = |prompt| {
         let completion = remote.complete_constrained(model, prompt, eos.to_vec(), start_masks()?);
-        completion.inspect(|_| bar.inc(1))
+        completion.map(Completion::from).inspect(|_| bar.inc(1))
     };
     let completions = prompts.map(complete).collect();
     bar.finish();
@@ -228,7 +267,7 @@ fn complete(
     generation: Generation<'_>,
     prompts: &[Prompt],
     eos: &[u32],
-) -> Result<Vec<Vec<u32>>, Error> {
+) -> Result<Vec<Completion>, Error> {
     let mut generator = BatchGenerator::with_offload(descriptor, offload.cloned())?;
     let mut mask_sources = Vec::new();
     // A new generator numbers its sequences in the order in which they join.
@@ -236,7 +275,7 @@ fn complete(
         generator.join_with(&prompt.ids, generation.decoding)?;
         mask_sources.push(generation.masks.map(|start| start()).transpose()?);
     }
-    let mut completions = vec![Vec::new(); prompts.len()];
+    let mut completions = vec![Completion::default(); prompts.len()];
     // The sequences whose next token has no mask yet.
     let mut continuing: Vec<usize> = (0..prompts.len()).collect();
     while !generator.is_empty() {
@@ -244,15 +283,16 @@ fn complete(
             let Some(next_mask) = &mut mask_sources[sequence] else {
                 continue;
             };
-            match next_mask(&completions[sequence]) {
+            match next_mask(&completions[sequence].ids) {
                 Some(mask) => generator.set_mask(sequence, mask)?,
                 None => generator.leave(sequence),
             }
         }
         for next in generator.try_step(weights)? {
             let completion = &mut completions[next.sequence];
-            completion.push(next.id);
-            let is_full = next.last || completion.len() >= prompts[next.sequence].max_tokens;
+            completion.ids.push(next.id);
+            completion.is_out_of_range |= generator.is_out_of_range(next.sequence);
+            let is_full = next.last || completion.ids.len() >= prompts[next.sequence].max_tokens;
             if is_full || eos.contains(&next.id) {
                 generator.leave(next.sequence);
             } else {

@@ -33,11 +33,14 @@ pub struct Defaults {
     pub separates_reasoning: bool,
     /// Whether a payment of `all` leaves digits and dust that could identify the payer.
     pub rounds_payments: bool,
-    /// The later release that kept the recipe of `release`, and changed only other defaults.
+    /// The later release that kept the ids of `release`, unless that misread a model.
     pub(super) revision: Option<&'static str>,
     /// Whether `serve` gives an answer without a limit its whole default length, instead of counting
     /// a short prompt towards it.
     pub has_full_default_answers: bool,
+    /// Whether registration obeys suppressed tokens, the tokenizer's end token and
+    /// `chat_template.json`. This changes the id of a model that has any of them, and no other.
+    pub obeys_generation_settings: bool,
 }
 
 /// Every release that changed the recipe, oldest first. Never edit an entry: append one.
@@ -52,6 +55,7 @@ pub const RELEASES: &[Defaults] = &[
         rounds_payments: false,
         revision: None,
         has_full_default_answers: false,
+        obeys_generation_settings: false,
     },
     Defaults {
         release: "7ca264fa",
@@ -63,6 +67,7 @@ pub const RELEASES: &[Defaults] = &[
         rounds_payments: true,
         revision: None,
         has_full_default_answers: false,
+        obeys_generation_settings: false,
     },
     Defaults {
         release: "0.2.0",
@@ -82,6 +87,7 @@ pub const RELEASES: &[Defaults] = &[
         rounds_payments: true,
         revision: None,
         has_full_default_answers: false,
+        obeys_generation_settings: false,
     },
 ];
 
@@ -90,8 +96,16 @@ pub const RELEASES: &[Defaults] = &[
 const REVISIONS: &[Defaults] = &[Defaults {
     revision: Some("0.2.2"),
     has_full_default_answers: true,
+    obeys_generation_settings: true,
     ..RELEASES[2]
 }];
+
+/// Returns the defaults of each recipe, in the order in which an id is looked for. The last gives
+/// other ids than those of its `release` only to models that were misread before it.
+#[cfg(feature = "prover")]
+pub(crate) fn recipes() -> impl Iterator<Item = &'static Defaults> {
+    RELEASES.iter().rev().chain(&REVISIONS[..1])
+}
 
 /// Version numbers that are not in [`RELEASES`] or [`REVISIONS`], each with the entry whose defaults it has. The
 /// releases before 0.2.0 all called themselves 0.1.0, so files name them by their commits.

@@ -115,7 +115,7 @@ impl HomeFolder {
     #[cfg(feature = "prover")]
     pub(crate) fn recipe_cache(&self, other: &Defaults) -> Self {
         Self {
-            root: self.cache().join("recipes").join(other.release),
+            root: self.cache().join("recipes").join(other.name()),
             defaults: Defaults {
                 refuses_low_fidelity: self.defaults.refuses_low_fidelity,
                 ..*other
@@ -141,7 +141,7 @@ impl HomeFolder {
         std::fs::create_dir_all(&folder)?;
         write_atomic(
             &folder.join(record_file(model)),
-            self.defaults.release.as_bytes(),
+            self.defaults.name().as_bytes(),
         )
     }
 

@@ -87,8 +87,10 @@ fn is_rewritten(source: &Path, name: &str, digest: &str) -> bool {
         file == name && blake3::hash(bytes).to_hex().as_str() == digest
     };
     is_tokenizer_or_generation_file(name)
-        && TextTokenizer::published(source)
-            .is_ok_and(|tokenizer| tokenizer.rewritten_files().any(is_same))
+        && TextTokenizer::published(source).is_ok_and(|tokenizer| {
+            let mut readings = tokenizer.uncorrected().into_iter().chain([tokenizer]);
+            readings.any(|reading| reading.rewritten_files().any(is_same))
+        })
 }
 
 /// Builds the manifest of a quantised model. It covers the float model in `source`, the files

@@ -4,6 +4,8 @@
 #[doc(hidden)]
 pub mod adapters;
 pub mod defaults;
+#[doc(hidden)]
+pub mod generation_notes;
 pub mod home;
 pub mod known;
 #[cfg(feature = "prover")]

@@ -11,6 +11,7 @@
 use super::manifest::{FIDELITY_FILE, Listing, MANIFEST_FILE};
 use super::model_folder::ModelFolder;
 use obelysk_model::chat::{self, ChatError, ChatTemplate};
+use obelysk_model::import::generation::GenerationSettings;
 use obelysk_model::import::{ImportError, SentenceSettings, TextTokenizer};
 use obelysk_protocol::transcript::Digest;
 pub use obelysk_text::classifier::CLASSIFIER_FILE;
@@ -194,6 +195,18 @@ impl ModelFiles {
         Ok(FileContent {
             content: Vec::new(),
             covered_by_id: false,
+        })
+    }
+
+    /// Loads a decoder's settings of generation.
+    pub(super) fn generation_settings(&self) -> Result<GenerationSettings, ModelFileError> {
+        let [generation, config] = eos::FILES.map(|name| {
+            let bytes = self.read_verified(name)?;
+            bytes.map(|bytes| self.parse_json(name, &bytes)).transpose()
+        });
+        Ok(match generation? {
+            None => GenerationSettings::new(None, config?),
+            own => GenerationSettings::new(own, None),
         })
     }
 

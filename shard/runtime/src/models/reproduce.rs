@@ -4,7 +4,7 @@
 //! The wanted id may come from a proof or a coordinator. It only selects among registrations that
 //! are shipped or computed here, and never changes what a name stands for in the home folder.
 
-use super::defaults::{Defaults, RELEASES, version_of};
+use super::defaults::{Defaults, recipes, version_of};
 use super::home::HomeFolder;
 use super::local_source::LocalSource;
 use super::model_folder::ModelFolder;
@@ -14,6 +14,7 @@ use crate::NodeSuite;
 use crate::earlier_formats::folders;
 use crate::error::RegistrationError;
 use crate::host::Host;
+use crate::register::corrections::may_have_been_misread;
 use crate::register::{Recipe, RegisterOptions, Trees, open_encoder, register_with_encoder};
 use obelysk_protocol::transcript::{Digest, HashSuite as _};
 use obelysk_protocol::verifier::bytes::Reader;
@@ -182,12 +183,19 @@ pub fn find(
             release: None,
         }));
     }
-    let tried = named.and_then(|named| home.first_use_release(&named));
-    let candidates = RELEASES.iter().rev().filter(|defaults| {
-        target.may_come_from(defaults.recipe) && tried.as_deref() != Some(defaults.release)
-    });
-    for defaults in candidates {
-        let release = defaults.release;
+    let first_use = named.and_then(|named| home.first_use_release(&named));
+    let mut tried = Vec::from_iter(first_use.as_deref().and_then(Defaults::named));
+    for defaults in recipes().filter(|defaults| target.may_come_from(defaults.recipe)) {
+        let gives_same_id = |other: &Defaults| {
+            other.release == defaults.release
+                && (other.obeys_generation_settings == defaults.obeys_generation_settings
+                    || !may_have_been_misread(home, model))
+        };
+        if tried.iter().any(gives_same_id) {
+            continue;
+        }
+        tried.push(*defaults);
+        let release = defaults.name();
         match register_cached(host, home, model, &name, defaults, options) {
             Ok(model) if target.matches(&model) => {
                 return Ok(Some(Reproduced {
@@ -245,7 +253,7 @@ fn register_cached(
     }
     host.note(&format!(
         "registering {name} with the recipe of release {} (first use only)",
-        version_of(defaults.release)
+        version_of(defaults.name())
     ));
     let options = resolve::first_use_options(model, options);
     let encoder = open_encoder(host, home, &options)?;

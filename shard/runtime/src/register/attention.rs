@@ -29,6 +29,11 @@ impl Attention {
         }
     }
 
+    /// Returns whether a model's circuits and weights allow fine attention.
+    pub(super) fn can_be_fine(descriptor: &Descriptor) -> bool {
+        (descriptor.int16()).is_some_and(|model| model.has_one_witness() && !model.hidden_weights)
+    }
+
     /// Gives a model this attention.
     pub(super) fn apply(self, descriptor: &mut Descriptor) -> Result<(), Error> {
         // A registration from elsewhere can mix both kinds.
@@ -41,8 +46,9 @@ impl Attention {
         if is_settled {
             return Ok(());
         }
+        let can_be_fine = Self::can_be_fine(descriptor);
         match descriptor {
-            Descriptor::Language(model) if model.has_one_witness() && !model.hidden_weights => {
+            Descriptor::Language(model) if can_be_fine => {
                 model.set_fine_attention(self == Self::Fine);
                 Ok(())
             }

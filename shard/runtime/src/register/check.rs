@@ -4,6 +4,7 @@
 //! Model ids are not compared, because they also cover the fidelity report, which can be measured
 //! on different amounts of text.
 
+use super::corrections::{Corrections, UNCORRECTED};
 use super::{
     BasisGuess, RecomputedRegistration, TestTextGuess, has_hidden_weights, is_integer_model,
     recompute,
@@ -330,9 +331,17 @@ fn check_against_source(
         Err(ModelFileError::Missing { .. } | ModelFileError::DigestMismatch(_)) => None,
         listing => Some(listing?),
     };
-    let mut checks = manifest.as_ref().map_or(Ok(Vec::new()), |manifest| {
-        check_text_files(manifest, source)
-    })?;
+    let mut tokenizer = TextTokenizer::published(source).ok();
+    let mut checks = Vec::new();
+    if Corrections::of(source).is_some_and(|corrections| corrections.are_missing_from(model)) {
+        tokenizer = tokenizer.map(|it| it.uncorrected().unwrap_or(it));
+        let detail = format!("NOT confirmed: {UNCORRECTED}");
+        checks.push(Check::new("generation settings", Outcome::Skipped, detail));
+    }
+    let tokenizer = tokenizer.as_ref();
+    if let Some(manifest) = &manifest {
+        checks.extend(check_text_files(manifest, source, tokenizer)?);
+    }
     if let Some(manifest) = manifest
         .as_ref()
         .filter(|manifest| !manifest.lists_all_files())
@@ -400,15 +409,19 @@ fn check_against_source(
         &model.registered,
         &recomputed,
         source,
+        tokenizer,
     )?);
     Ok(checks)
 }
 
 /// Compares the tokenizer, chat template, end-of-sequence tokens and settings with those of the
-/// source.
-fn check_text_files(manifest: &Listing, source: &Path) -> Result<Vec<Check>, Error> {
+/// source, whose `tokenizer` has the files that registration rewrites.
+fn check_text_files(
+    manifest: &Listing,
+    source: &Path,
+    tokenizer: Option<&TextTokenizer>,
+) -> Result<Vec<Check>, Error> {
     let mut checks = Vec::new();
-    let tokenizer = TextTokenizer::published(source).ok();
     for name in std::iter::once(TOKENIZER_FILE).chain(GENERATION_FILES) {
         let published = source
             .join(name)
@@ -416,7 +429,7 @@ fn check_text_files(manifest: &Listing, source: &Path) -> Result<Vec<Check>, Err
             .then(|| manifest::hash_file(source, name))
             .transpose()?;
         let rewritten = tokenizer
-            .iter()
+            .into_iter()
             .flat_map(TextTokenizer::rewritten_files)
             .find(|(file, _)| *file == name);
         let check = check_file(
@@ -552,6 +565,7 @@ fn check_reproduced_manifest(
     claimed: &Registered,
     recomputed: &RecomputedRegistration,
     source: &Path,
+    tokenizer: Option<&TextTokenizer>,
 ) -> Result<Vec<Check>, Error> {
     if claimed.manifest != recomputed.registered.manifest {
         let detail = "the source gives a different manifest, so the tokenizer and chat template \
@@ -559,7 +573,7 @@ fn check_reproduced_manifest(
                       compare the files one by one";
         return Ok(vec![Check::new(MANIFEST_FILE, Outcome::Failed, detail)]);
     }
-    let mut checks = check_text_files(&recomputed.listing, source)?;
+    let mut checks = check_text_files(&recomputed.listing, source, tokenizer)?;
     checks.extend(check_derived_files(
         &recomputed.listing,
         &recomputed.listing,

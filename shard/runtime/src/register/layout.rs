@@ -7,6 +7,7 @@ use crate::earlier_formats::choice::TreeChoice;
 use crate::earlier_formats::trees::EarlierTrees;
 use crate::error::{Error, RegistrationError};
 use crate::models::model_folder::ModelFolder;
+use obelysk_model::import::is_new_family;
 use obelysk_model::quantise::QuantiseOptions;
 use obelysk_model::weights::segment_shapes;
 use obelysk_model::{StoredModel, WeightSource as _, store};
@@ -42,6 +43,8 @@ pub struct LayoutRequest {
     keeps_rate: bool,
     /// Replaces the descriptor's attention.
     attention: Option<Attention>,
+    /// Whether the model otherwise gets fine attention, if it can have it.
+    prefers_fine_attention: bool,
 }
 
 /// The layout of one model's commitments.
@@ -81,12 +84,22 @@ impl LayoutRequest {
     ) -> Result<Self, Error> {
         let registered_in = |folder| Some(ModelFolder::open_any(folder).ok()?.registered);
         let named = registered_in(target).filter(|_| !options.replace);
-        Self::following(
-            options,
-            recipe,
-            named.as_ref(),
-            registered_in(source).as_ref(),
-        )
+        let original = registered_in(source);
+        let request = Self::following(options, recipe, named.as_ref(), original.as_ref())?;
+        Ok(match original {
+            Some(_) => request,
+            None => request.for_family_of(source),
+        })
+    }
+
+    /// Applies the defaults of the family whose configuration is in `folder`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_family_of(self, folder: &Path) -> Self {
+        Self {
+            prefers_fine_attention: is_new_family(folder),
+            ..self
+        }
     }
 
     /// Unless the options choose, a name that is not being replaced keeps its layout, and so does a
@@ -113,6 +126,7 @@ impl LayoutRequest {
                 blowup_log: None,
                 keeps_rate: options.is_for(Purpose::Starknet),
                 attention: None,
+                prefers_fine_attention: false,
             },
             Self::like,
         );
@@ -150,6 +164,7 @@ impl LayoutRequest {
             blowup_log: Some(model.descriptor.blowup_log()),
             keeps_rate: false,
             attention: Some(Attention::of(&model.descriptor)),
+            prefers_fine_attention: false,
         };
         match request.trees.earlier() {
             None => request,
@@ -178,7 +193,7 @@ impl LayoutRequest {
         }
         // The layout must not depend on the attention, so that a conversion gives the id that the
         // float model would get.
-        let attention = self.attention.unwrap_or_else(|| Attention::of(&descriptor));
+        let mut attention = self.attention.unwrap_or_else(|| Attention::of(&descriptor));
         Attention::Standard.apply(&mut descriptor)?;
         let (commitments, chosen_row_log) = match self.trees.earlier() {
             None => self.choose_groups(&mut descriptor, layers)?,
@@ -192,6 +207,10 @@ impl LayoutRequest {
             matches!(commitments, Commitments::Groups(_)) && self.suite != Poseidon252::ID;
         if attention == Attention::Fine && !is_continuable {
             return Err(RegistrationError::UnsupportedAttention.into());
+        }
+        let can_be_fine = is_continuable && Attention::can_be_fine(&descriptor);
+        if self.attention.is_none() && self.prefers_fine_attention && can_be_fine {
+            attention = Attention::Fine;
         }
         attention.apply(&mut descriptor)?;
         Ok(Layout {

@@ -5,8 +5,10 @@ mod attention;
 mod basis;
 pub mod check;
 pub mod contract;
+pub(crate) mod corrections;
 pub mod encoder;
 mod features;
+mod finer;
 mod format;
 pub(crate) mod groups;
 mod layout;
@@ -49,6 +51,7 @@ pub use trees::Trees;
 use crate::earlier_formats::{choice, commit, int8};
 use crate::error::{Error, RegistrationError};
 use crate::host::{Host, format_bytes};
+use crate::models::generation_notes::GenerationNotes;
 use crate::models::home::{HomeFolder, write_atomic};
 use crate::models::manifest::{self, FIDELITY_FILE, MANIFEST_FILE};
 use crate::models::model_files::{GENERATION_FILES, ModelFiles, TOKENIZER_FILE};
@@ -57,6 +60,7 @@ use crate::models::pocket;
 use crate::proving::device::DeviceChoice;
 use crate::proving::hidden;
 use encoder::Encoder;
+use finer::FinerOptions;
 use groups::WeightCommit;
 use layout::Commitments;
 use obelysk_cuda::CudaBackend;
@@ -205,6 +209,13 @@ pub fn register_with_encoder(
         .ok()
         .filter(|_| !replace);
     let existing_descriptor = existing.as_ref().map(|model| &model.registered.descriptor);
+    // The search for finer options gives the same result each time, if it starts from the defaults.
+    let precedent = existing.as_ref().filter(|_| !options.try_finer);
+    let finer = match precedent {
+        Some(_) => FinerOptions::NONE,
+        None => FinerOptions::new(options),
+    };
+    let is_uncorrected = corrections::omits_corrections(host, source, existing.as_ref(), defaults);
     let request = QuantiseRequest {
         blowup_log: None,
         weights: weights.or(hidden.then_some(Weights::Int16)),
@@ -214,14 +225,15 @@ pub fn register_with_encoder(
         trees,
         test_text: options
             .test_text
-            .or_else(|| Some(TestTextGuess::new(existing.as_ref()?, source).likely)),
+            .or_else(|| Some(TestTextGuess::new(precedent?, source).likely)),
         defaults,
         goal: QuantiseGoal::Register,
         format: format
             .or_else(|| public_int16_format(existing_descriptor?))
             .unwrap_or(defaults.recipe.format),
-        basis: options.basis.or_else(|| Basis::of(existing.as_ref()?)),
-        precision: options.precision.or(existing_descriptor.map(Precision::of)),
+        basis: options.basis.or_else(|| Basis::of(precedent?)),
+        precision: (options.precision)
+            .or(precedent.map(|it| Precision::of(&it.registered.descriptor))),
         slice_weights: options
             .slice_weights
             .or_else(|| slices::weights_limit(existing.as_ref()?, source)),
@@ -232,6 +244,8 @@ pub fn register_with_encoder(
     };
     let mut quantiser = Quantiser::new(host, source, home.unfinished_folder(name))
         .with_encoder(encoder.clone())
+        .with_finer_options(finer)
+        .uncorrected(is_uncorrected)
         .with_shipped_report(pocket::shipped_report(home, source).filter(|_| !for_contract));
     let installed = home.install(name, replace, |dest| {
         if is_integer_model {
@@ -259,6 +273,9 @@ pub fn register_with_encoder(
     encoder.report_usage();
     // This process ran the bounds check on the weights that it committed.
     home.record_checked(&model)?;
+    for (_, note) in GenerationNotes::of(&model).lines() {
+        host.note(&note);
+    }
     let is_new = existing.is_none();
     choice::note_limits(
         host,

@@ -79,6 +79,7 @@ pub struct RegisterOptions {
     pub(crate) basis: Option<Basis>,
     pub(crate) precision: Option<Precision>,
     pub(crate) attention: Option<Attention>,
+    pub(crate) try_finer: bool,
     pub(crate) slice_weights: Option<u64>,
     pub(crate) format: Option<Format>,
     pub(crate) security: Security,
@@ -103,6 +104,8 @@ pub(super) struct StoredOptions {
     basis: Option<Basis>,
     precision: Option<Precision>,
     attention: Option<Attention>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    try_finer: bool,
     slice_weights: Option<u64>,
     format: Option<Format>,
     security: Security,
@@ -134,6 +137,7 @@ impl Default for RegisterOptions {
             basis: None,
             precision: None,
             attention: None,
+            try_finer: false,
             slice_weights: None,
             format: None,
             security: Security::default(),
@@ -246,10 +250,20 @@ impl RegisterOptions {
 
     /// Sets the precision of a 16-bit decoder's attention weights, which is part of the model id.
     /// It changes no weight, so the source may be the folder of a registered model. Without this
-    /// option, a registered name or source keeps its attention, and others get the standard one.
+    /// option, a registered name or source keeps its attention. Otherwise a family that was added after
+    /// release 0.2.1 gets the fine one where that is possible, and others the standard one.
     #[must_use]
     pub fn attention(mut self, attention: impl Into<Option<Attention>>) -> Self {
         self.attention = attention.into();
+        self
+    }
+
+    /// If an int16 decoder diverges from its float model by more than 0.001 nats, quantises it again in
+    /// the rotated basis and with extended precision, and keeps the best. [`Self::basis`] and
+    /// [`Self::precision`] take precedence. Families that were added after release 0.2.1 do this anyway.
+    #[must_use]
+    pub fn try_finer(mut self, try_finer: bool) -> Self {
+        self.try_finer = try_finer;
         self
     }
 

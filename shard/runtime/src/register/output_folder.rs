@@ -1,6 +1,8 @@
 //! Downloads or quantises a model into a folder, without registering it. The output of an earlier
 //! call is recognised, so that a script can repeat it. No other folder is accepted or overwritten.
 
+use super::corrections::omits_corrections;
+use super::finer::FinerOptions;
 use super::{QuantiseRequest, Quantiser, RegisterOptions};
 use crate::Error;
 use crate::host::Host;
@@ -95,7 +97,9 @@ pub fn quantise_to_folder(
         "{UNFINISHED_PREFIX}{}",
         dest.file_name().unwrap_or_default().display()
     ));
-    let mut quantiser = Quantiser::new(host, source.folder(), resume_folder);
+    let mut quantiser = Quantiser::new(host, source.folder(), resume_folder)
+        .with_finer_options(FinerOptions::new(options))
+        .uncorrected(omits_corrections(host, source.folder(), None, defaults));
     let quantised = quantiser
         .quantise(request, &staged_model)
         .and_then(|quantised| install(&staged_model, dest).map(|()| quantised));

@@ -6,8 +6,9 @@
 
 use super::Weights;
 use super::encoder::Encoder;
+use super::finer::{Candidates, FinerOptions};
 use super::progress::ProgressFolder;
-use super::streaming::StreamingDriver;
+use super::streaming::{Attempt, StreamingDriver};
 use super::{Basis, CommitOptions, FeaturePolicy, Format, Plans, Precision, TestText, Trees};
 use crate::Error;
 use crate::earlier_formats::int8;
@@ -102,7 +103,11 @@ pub struct Quantiser<'a> {
     /// The folder of the float model.
     pub(crate) source: &'a Path,
     pub(crate) progress_path: PathBuf,
-    progress: Option<ProgressFolder>,
+    /// One folder for each way to quantise that may be tried.
+    progress: Vec<ProgressFolder>,
+    finer: FinerOptions,
+    /// Whether the settings of generation are read as by releases before 0.2.2.
+    is_uncorrected: bool,
     /// Encodes and hashes the segments that are committed while they are in memory.
     encoder: Encoder<'a>,
     /// The fidelity report of the source as an int8 decoder, if it ships with the program.
@@ -117,7 +122,9 @@ impl<'a> Quantiser<'a> {
             host,
             source,
             progress_path,
-            progress: None,
+            progress: Vec::new(),
+            finer: FinerOptions::NONE,
+            is_uncorrected: false,
             encoder: Encoder::default(),
             shipped_report: None,
         }
@@ -139,6 +146,21 @@ impl<'a> Quantiser<'a> {
         }
     }
 
+    /// Lets the quantiser name or try a finer basis and precision than those of a request.
+    #[must_use]
+    pub(super) fn with_finer_options(self, finer: FinerOptions) -> Self {
+        Self { finer, ..self }
+    }
+
+    /// Leaves out the source's [corrections](super::corrections).
+    #[must_use]
+    pub(super) fn uncorrected(self, is_uncorrected: bool) -> Self {
+        Self {
+            is_uncorrected,
+            ..self
+        }
+    }
+
     /// Writes the integer model into `dest`.
     pub fn quantise(
         &mut self,
@@ -153,7 +175,13 @@ impl<'a> Quantiser<'a> {
         let spinner = self.host.spinner("reading weights");
         let imported = import_model(self.source);
         spinner.finish();
-        let imported = imported?;
+        let mut imported = imported?;
+        if self.is_uncorrected {
+            imported.tokenizer = imported
+                .tokenizer
+                .uncorrected()
+                .unwrap_or(imported.tokenizer);
+        }
         let source_format = dequantised_from(self.source)?;
         if let Some(format) = &source_format {
             self.host.note(&format!(
@@ -179,7 +207,10 @@ impl<'a> Quantiser<'a> {
             return Err(RegistrationError::PrecisionNeedsFloatDecoder.into());
         }
         let read_plan = || {
-            let plan = Plan::read(self.source, &options)?;
+            let mut plan = Plan::read(self.source, &options)?;
+            if self.is_uncorrected {
+                plan = plan.uncorrected();
+            }
             request
                 .defaults
                 .recipe
@@ -205,6 +236,10 @@ impl<'a> Quantiser<'a> {
                 None => self.quantise_int8_decoder(&imported, &options)?,
             },
         };
+        if self.finer.is_requested() {
+            self.host
+                .note("--try-finer changes nothing: only an int16 decoder has finer options");
+        }
         apply_fidelity_gate(self.host, quantised.fidelity_verdict, request)?;
         quantised.model.save(dest, None)?;
         if let Some(bytes) = head_file {
@@ -227,18 +262,18 @@ impl<'a> Quantiser<'a> {
 
     /// Removes the saved progress, unless the run failed after finishing at least one layer.
     pub fn finish(self, succeeded: bool) {
-        let Some(progress) = self.progress else {
-            return;
-        };
-        if succeeded || !progress.has_layers() {
-            return progress.remove();
+        for progress in self.progress {
+            if succeeded || !progress.has_layers() {
+                progress.remove();
+                continue;
+            }
+            self.host.note(&format!(
+                "finished layers stay in {} ({}): the next run resumes from them; delete the \
+                 folder if you do not plan to resume",
+                progress.path().display(),
+                format_bytes(progress.bytes())
+            ));
         }
-        self.host.note(&format!(
-            "finished layers stay in {} ({}): the next run resumes from them; delete the folder \
-             if you do not plan to resume",
-            progress.path().display(),
-            format_bytes(progress.bytes())
-        ));
     }
 
     /// Quantises an int16 decoder one segment at a time, resuming from any saved progress.
@@ -256,29 +291,43 @@ impl<'a> Quantiser<'a> {
             request.format.check_feature(plan.first_feature())?;
             plan.with_sections(&request.format.sections())?
         };
-        let plan = Basis::apply(request.basis.or(recipe.basis), plan)?;
-        let plan = Precision::apply(
-            request.precision.or(recipe.precision),
+        let candidates = Candidates::new(
             plan,
+            request.basis.or(recipe.basis),
+            request.precision.or(recipe.precision),
             request.features,
+            self.finer,
         )?;
-        let plans = Plans::new(plan, request.test_text.or(recipe.test_text), request.trees)?;
-        // Release any lock that this process already holds, because locking the folder again would
+        let test_text = request.test_text.or(recipe.test_text);
+        let plans: Vec<&Plan> = candidates.plans().collect();
+        // Release any locks that this process already holds, because locking a folder again would
         // deadlock.
-        self.progress = None;
-        let progress = &*self
-            .progress
-            .insert(ProgressFolder::lock(self.host, &self.progress_path)?);
-        let streamed = StreamingDriver::new(
-            self.host,
-            &self.encoder,
-            plans,
-            &imported.tensors,
-            self.source,
-            progress,
-            request.commit_options,
-        )?
-        .run()?;
+        self.progress.clear();
+        // Each attempt has its own folder, so that an interrupted search repeats none.
+        for index in 0..plans.len() {
+            let mut path = self.progress_path.clone().into_os_string();
+            if index > 0 {
+                path.push(format!("+finer-{index}"));
+            }
+            let folder = ProgressFolder::lock(self.host, Path::new(&path))?;
+            self.progress.push(folder);
+        }
+        let attempt = |index: usize| {
+            StreamingDriver::new(
+                self.host,
+                &self.encoder,
+                Plans::new(plans[index].clone(), test_text, request.trees)?,
+                &imported.tensors,
+                self.source,
+                &self.progress[index],
+                request.commit_options,
+            )?
+            .run()
+        };
+        let best = candidates.choose(self.host, attempt, Attempt::divergence)?;
+        let progress = best.folder();
+        let streamed = best.conclude()?;
+        candidates.advise(self.host, streamed.assembled.fidelity.divergence);
         apply_fidelity_gate(self.host, streamed.assembled.fidelity.check(), request)?;
         let descriptor = streamed.export(progress, dest)?;
         write_generation_files(self.source, dest, &imported.tokenizer)?;

@@ -1,6 +1,7 @@
 //! Registers a source (a folder with a float or an integer model) in a temporary folder, with the
 //! options of an existing registration. The caller compares the two.
 
+use super::corrections::Corrections;
 use super::encoder::Encoder;
 use super::layout::has_chosen_rate;
 use super::{
@@ -76,7 +77,8 @@ pub fn recompute(
             source,
             home.cache()
                 .join(format!("check-{}", hex::encode(claimed.id))),
-        );
+        )
+        .uncorrected(Corrections::of(source).is_some_and(|it| it.are_missing_from(claimed)));
         let written = quantiser.quantise(request, dest).and_then(|quantised| {
             write_registration(host, &cpu, quantised, commit_options, &layout, dest)
         });

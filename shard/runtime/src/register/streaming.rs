@@ -205,8 +205,8 @@ impl<'a> StreamingDriver<'a> {
         })
     }
 
-    /// Runs every step whose output is not saved yet.
-    pub fn run(self) -> Result<StreamingOutput, Error> {
+    /// Runs every step whose output is not saved yet, up to the first fidelity report.
+    pub fn run(self) -> Result<Attempt<'a>, Error> {
         let plan = self.steps.plan();
         // Every segment except the last, the head, is scanned.
         let bar = self.host.bar(plan.segments() - 1, "calibrating");
@@ -249,19 +249,14 @@ impl<'a> StreamingDriver<'a> {
                 plan.segments()
             ));
         }
-        let mut assembled = measurement
+        let assembled = measurement
             .steps
             .plan()
             .assemble(&finished.descriptions, &finished.statistics)?;
-        if self.sample.is_some() && !assembled.fidelity.passes_by_wide_margin() {
-            self.host.note(SAMPLE_NOT_CONCLUSIVE);
-            assembled = self.measure_full_text(&finished.descriptions)?;
-        }
-        let manifest = plan.manifest(self.source.entries, &assembled.report);
-        Ok(StreamingOutput {
+        Ok(Attempt {
+            driver: self,
+            finished,
             assembled,
-            manifest,
-            roots: self.commit_options.map(|_| finished.roots),
         })
     }
 
@@ -460,6 +455,44 @@ impl<'a> StreamingDriver<'a> {
         let output = operation(&self.steps);
         self.source.check_unchanged()?;
         output.map_err(Error::from)
+    }
+}
+
+/// A quantised model with its first fidelity report, which may be of a sample of the test text.
+pub struct Attempt<'a> {
+    driver: StreamingDriver<'a>,
+    finished: FinishedSegments,
+    assembled: AssembleOutput,
+}
+
+impl<'a> Attempt<'a> {
+    /// Returns the divergence from the float model, in nats.
+    pub fn divergence(&self) -> f64 {
+        self.assembled.fidelity.divergence
+    }
+
+    /// Returns the folder that has the segment files.
+    pub fn folder(&self) -> &'a ProgressFolder {
+        self.driver.folder
+    }
+
+    /// Measures on the full test text unless the sample is conclusive, and writes the manifest.
+    pub fn conclude(self) -> Result<StreamingOutput, Error> {
+        let Self {
+            driver,
+            finished,
+            mut assembled,
+        } = self;
+        if driver.sample.is_some() && !assembled.fidelity.passes_by_wide_margin() {
+            driver.host.note(SAMPLE_NOT_CONCLUSIVE);
+            assembled = driver.measure_full_text(&finished.descriptions)?;
+        }
+        let plan = driver.steps.plan();
+        Ok(StreamingOutput {
+            manifest: plan.manifest(driver.source.entries, &assembled.report),
+            assembled,
+            roots: driver.commit_options.map(|_| finished.roots),
+        })
     }
 }
 

@@ -110,6 +110,8 @@ impl Constraint {
             rules,
             chain_rules,
             vocabulary,
+            suppressed: (registered.descriptor.int16())
+                .map_or(Vec::new(), |model| model.suppressed_tokens()),
         })
     }
 }
@@ -148,6 +150,8 @@ pub(crate) struct ModelConstraint {
     /// These allow as many masks as any proof of the model can have.
     pub chain_rules: schema::Constraint,
     pub vocabulary: Arc<Vocabulary>,
+    /// The tokens that the model never generates.
+    pub suppressed: Vec<u32>,
 }
 
 impl ModelConstraint {

@@ -62,10 +62,11 @@ pub(super) fn fill(
     let best_offsets: Vec<i64> = (0..rows.count)
         .map(|block| best_offset(has_noise(block)))
         .collect();
-    // Padding tokens get `ABSENT`, which is below every real logit.
+    // Padding and suppressed tokens get `ABSENT`, which is below every real logit.
+    let offsets = model.logit_offsets(&model.head.bias);
     let bias = |token: usize| {
         if token < model.vocab as usize {
-            model.head.bias.get(token).copied().unwrap_or(0)
+            offsets.get(token).copied().unwrap_or(0)
         } else {
             ABSENT
         }

@@ -75,7 +75,7 @@ pub fn registration(
     };
     let is_hidden = descriptor.int16().is_some_and(|model| model.hidden_weights);
     let options = options_for_length(RegisterOptions::default().hidden(is_hidden), tokens);
-    let request = LayoutRequest::new(&options, recipe)?;
+    let request = LayoutRequest::new(&options, recipe)?.for_family_of(folder);
     let layers = descriptor.layer_count();
     Ok(request.resolve(descriptor, layers)?.blank_registration()?)
 }

@@ -45,6 +45,7 @@ pub fn dense(shape: &Int16Toy) -> IntegerModel {
     last.v_bias = attention.v_bias;
     last.qk_norm = Some(QkNorm::new(false, [1 << 33, 1 << 14]));
     last.logit_cap = last.score_cap.take();
+    last.suppressed_tokens = (0..shape.vocab).step_by(3).collect();
     for norm in last.post_norms.iter_mut().flatten() {
         norm.keeps_fraction = true;
     }

@@ -85,10 +85,12 @@ fn assert_warns(features: &LayerFeatures, change: fn(&mut Int16Layer), expected:
             stage
                 .try_run(descriptor, &model.weights, &chunks, &|| ())
                 .unwrap();
+            assert_eq!(stage.first_out_of_range(0), expected.map(|_| 0));
         } else {
             let mut batch = BatchGenerator::with_offload(&model.descriptor, offload).unwrap();
             batch.join(&[3, 1, 4]).unwrap();
             batch.try_step(&model.weights).unwrap();
+            assert_eq!(batch.is_out_of_range(0), expected.is_some());
         }
         let mut warnings = std::mem::take(&mut *WARNINGS.lock().unwrap());
         warnings.retain(|text| text.contains(&name));

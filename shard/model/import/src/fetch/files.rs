@@ -22,12 +22,13 @@ const MAX_RECORD_BYTES: u64 = 16 << 20;
 /// Name of the weights file of an unsharded checkpoint.
 pub const SINGLE_WEIGHTS_FILE: &str = "model.safetensors";
 /// Files to fetch in addition to the weights.
-pub const METADATA_FILES: [&str; 14] = [
+pub const METADATA_FILES: [&str; 15] = [
     CONFIG,
     "generation_config.json",
     "tokenizer.json",
     "tokenizer_config.json",
     "chat_template.jinja",
+    "chat_template.json",
     "additional_chat_templates/default.jinja",
     "special_tokens_map.json",
     "added_tokens.json",

@@ -7,9 +7,11 @@
 
 use super::TOKENIZER_FILE;
 use super::class::TokenizerClass;
+use super::corrections;
 use super::file::{RawObject, TokenizerFile, get, set};
 use super::special::{EXTRA_TOKENS_KEY, SpecialTokens, Token, invalid_setting, read_object};
 use crate::chat::{self, CONFIG_FILE, SPECIAL_TOKEN_NAMES, TEMPLATE_FILE};
+use crate::generation::GENERATION_FILE;
 use crate::{ImportError, read_file};
 use indexmap::IndexMap;
 use serde_json::{Map, Value, json};
@@ -29,6 +31,14 @@ const MISTRAL_SMALL_VOCAB: usize = 100_000;
 /// Contents by file name.
 pub(super) type Files = BTreeMap<&'static str, Vec<u8>>;
 
+/// The files that must be stored with different contents from the published ones.
+#[derive(Clone, Default)]
+pub(super) struct RewrittenFiles {
+    pub files: Files,
+    /// The same without [`corrections`], if there are any.
+    pub uncorrected: Option<Files>,
+}
+
 /// Returns the files that must be stored with different contents from those in `folder`. `text` is
 /// the folder's `tokenizer.json` in format 1.0, and `published` is the tokenizer loaded from that
 /// file alone.
@@ -36,7 +46,7 @@ pub(super) fn rewritten_files(
     folder: &Path,
     text: &str,
     published: &Tokenizer,
-) -> Result<Files, ImportError> {
+) -> Result<RewrittenFiles, ImportError> {
     let config = read_object(&folder.join(CONFIG_FILE))?;
     let model_config = read_object(&folder.join("config.json"))?;
     reject_unsupported(&folder.join(CONFIG_FILE), &config)?;
@@ -78,13 +88,30 @@ pub(super) fn rewritten_files(
     }
     added.write(&mut file);
 
-    let mut files = template_files(folder, config, &tokens)?;
-    files.extend(
-        file.into_bytes_if_changed()
-            .map_err(json_error)?
-            .map(|bytes| (TOKENIZER_FILE, bytes)),
-    );
-    Ok(files)
+    let mut uncorrected = template_files(folder, config.clone(), &tokens, None)?;
+    let mut files = uncorrected.clone();
+    if let Some(vocab) = corrections::decoder_vocab(folder) {
+        if template_file(folder).is_none() && get(&config, "chat_template").is_null() {
+            let template = corrections::processor_template(folder)?;
+            files = template_files(folder, config, &tokens, template)?;
+        }
+        let end_token = tokens.get("eos_token").and_then(|it| added.id(&it.content));
+        if let Some(id) = end_token.filter(|&id| u64::from(id) < vocab) {
+            let settings = corrections::with_end_token(folder, id)?;
+            files.extend(settings.map(|bytes| (GENERATION_FILE, bytes)));
+        }
+    }
+    let is_corrected = files != uncorrected;
+    if let Some(bytes) = file.into_bytes_if_changed().map_err(json_error)? {
+        if is_corrected {
+            uncorrected.insert(TOKENIZER_FILE, bytes.clone());
+        }
+        files.insert(TOKENIZER_FILE, bytes);
+    }
+    Ok(RewrittenFiles {
+        files,
+        uncorrected: is_corrected.then_some(uncorrected),
+    })
 }
 
 fn reject_unsupported(path: &Path, config: &RawObject) -> Result<(), ImportError> {
@@ -259,24 +286,32 @@ fn wrap_as_bert(tokens: &SpecialTokens, added: &AddedTokens<'_>, file: &mut Toke
     }
 }
 
+/// Returns the name of the file that has the chat template, unless that is the tokenizer's configuration.
+fn template_file(folder: &Path) -> Option<&'static str> {
+    let names = [DEFAULT_TEMPLATE_FILE, TEMPLATE_FILE];
+    names.into_iter().find(|name| folder.join(name).is_file())
+}
+
 /// Returns a rewritten chat template and configuration if the published ones alone would render a
-/// different text.
+/// different text. `fallback` is the template of a model whose tokenizer has none.
 fn template_files(
     folder: &Path,
     mut config: RawObject,
     tokens: &SpecialTokens,
+    fallback: Option<String>,
 ) -> Result<Files, ImportError> {
     let mut files = Files::new();
-    let template = match [DEFAULT_TEMPLATE_FILE, TEMPLATE_FILE]
-        .into_iter()
-        .find(|name| folder.join(name).is_file())
-    {
-        Some(name) => {
+    let template = match (template_file(folder), fallback) {
+        (Some(name), _) => {
             let bytes = read_file(&folder.join(name))?;
             files.extend((name == DEFAULT_TEMPLATE_FILE).then(|| (TEMPLATE_FILE, bytes.clone())));
             String::from_utf8_lossy(&bytes).into_owned()
         }
-        None => get(&config, "chat_template").to_string(),
+        (None, Some(template)) => {
+            files.insert(TEMPLATE_FILE, template.clone().into_bytes());
+            template
+        }
+        (None, None) => get(&config, "chat_template").to_string(),
     };
     let resolved: BTreeMap<String, String> = tokens
         .named()

@@ -104,6 +104,9 @@ pub struct Pass<'a> {
     pub source: &'a dyn Source,
     /// Called after each layer.
     pub progress: &'a dyn Fn(),
+    /// Called if a value of some row has left its calibrated range.
+    #[doc(hidden)]
+    pub on_out_of_range: &'a dyn Fn(),
 }
 
 /// Receives the hidden states of a pass, so that they are copied once, to where they stay.

@@ -36,6 +36,7 @@ use obelysk_protocol::circuit::descriptor::{
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
 use obelysk_protocol::circuit::sampling::Noise;
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Smallest number of multiplications worth a separate task. Less work than this is faster than
 /// handing it to another thread.
@@ -113,6 +114,10 @@ impl<'d> Session<'d> {
             let caches = self.sequences.all_layer_caches(layer);
             pass.run_layer(layer, &spec, &weights, caches, &mut x);
         }
+        for row in pass.rows_out_of_range() {
+            self.sequences
+                .mark_out_of_range(tokens[row].sequence, positions[row]);
+        }
         self.sequences.advance_lengths(tokens);
         Ok(x)
     }
@@ -176,6 +181,7 @@ pub(super) fn next_tokens(
         .collect();
     let u = normalise_rows(&descriptor.head.norm, &x, width);
     let biases = weights.biases.hidden_or(Bias::Head, &descriptor.head.bias);
+    let biases = descriptor.logit_offsets(biases);
     let cap = LogitCap::new(descriptor);
     let best_per_chunk = head_products(descriptor, &weights, source).map_products(
         &weights.matrices[0],
@@ -300,6 +306,8 @@ pub(super) struct ForwardPass<'a> {
     rotations: BTreeMap<Vec<u64>, Vec<[i32; 2]>>,
     rotary_positions: &'a [u32],
     product_cache: CacheAccess<'a>,
+    /// For each row, whether one of its values has left the calibrated range.
+    is_out_of_range: Vec<AtomicBool>,
 }
 
 /// The description and weights of the layer that a pass is running.
@@ -330,7 +338,13 @@ impl<'a> ForwardPass<'a> {
             rotations: BTreeMap::new(),
             rotary_positions,
             product_cache: CacheAccess::of(source),
+            is_out_of_range: tokens.iter().map(|_| AtomicBool::new(false)).collect(),
         }
+    }
+
+    /// Returns the rows in which a layer has wrapped or clipped a value.
+    pub(super) fn rows_out_of_range(&self) -> impl Iterator<Item = usize> {
+        (0..self.tokens.len()).filter(|&row| self.is_out_of_range[row].load(Ordering::Relaxed))
     }
 
     /// Applies layer `index`, whose shapes must have been checked, to the hidden state `x` in
@@ -354,7 +368,7 @@ impl<'a> ForwardPass<'a> {
             matrices: LayerMatrices::new(descriptor, &descriptor.layers[index], &weights.matrices),
             products: self.product_cache.segment(index + 1, &weights.matrices),
             hidden_biases: &weights.biases,
-            monitor: RangeMonitor::new(descriptor, index, spec),
+            monitor: RangeMonitor::new(descriptor, index, spec).marking(&self.is_out_of_range),
         };
         let width = descriptor.width as usize;
         let mut u = if spec.shares_norm() {
@@ -604,7 +618,8 @@ impl<'a> ForwardPass<'a> {
                 [low[j], high[j]] = limbs(spec.down, v);
             }
             if self.is_token(row) {
-                layer.monitor.watch_activations(std::iter::once(largest));
+                let monitor = layer.monitor.of_row(row);
+                monitor.watch_activations(std::iter::once(largest));
             }
         });
         layer.products.multiply_all(&[down], &inputs)
@@ -626,9 +641,9 @@ impl<'a> ForwardPass<'a> {
             &by_channel,
             rows,
         );
-        layer
-            .monitor
-            .watch_activations(mixture.activations(|row| self.is_token(row)));
+        let activations = mixture.row_activations();
+        let watched = activations.filter(|&(row, _)| self.is_token(row));
+        layer.monitor.watch_rows(watched);
         mixture
             .accumulators()
             .chunks_exact(2 * rows)
@@ -664,6 +679,7 @@ impl<'a> ForwardPass<'a> {
         let width = self.descriptor.width as usize;
         let add_row = |(row, x): (usize, &mut [i32])| {
             let watched = if self.is_token(row) { width } else { 0 };
+            let monitor = layer.monitor.of_row(row);
             let add_projection = |x: &mut [i32]| {
                 for (n, x) in x.iter_mut().enumerate() {
                     // Each output `n` has two adjacent accumulators per row, for the low and the
@@ -676,7 +692,7 @@ impl<'a> ForwardPass<'a> {
             if let Some(norms) = layer.spec.features.post_norms {
                 let mut output = vec![0; width];
                 add_projection(&mut output);
-                layer.monitor.wrap(Overflow::Branch, &mut output, watched);
+                monitor.wrap(Overflow::Branch, &mut output, watched);
                 let output = ResidualAddTrace {
                     x: output,
                     ..ResidualAddTrace::default()
@@ -690,7 +706,7 @@ impl<'a> ForwardPass<'a> {
             } else {
                 add_projection(x);
             }
-            layer.monitor.wrap(Overflow::Stream, x, watched);
+            monitor.wrap(Overflow::Stream, x, watched);
         };
         x.par_chunks_exact_mut(width)
             .with_min_len(min_rows_per_task(width))

@@ -108,11 +108,18 @@ impl Mixture {
 
     /// Returns the activations of the rows that `is_wanted` selects.
     pub fn activations(&self, is_wanted: impl Fn(usize) -> bool) -> impl Iterator<Item = i32> {
+        let wanted = self
+            .row_activations()
+            .filter(move |&(row, _)| is_wanted(row));
+        wanted.map(|(_, activation)| activation)
+    }
+
+    /// Returns all activations, each with its row.
+    pub fn row_activations(&self) -> impl Iterator<Item = (usize, i32)> {
         self.batches
             .iter()
             .flat_map(|batch| batch.values.act.iter().zip(batch.routes.iter().cycle()))
-            .filter(move |(_, route)| is_wanted(route.row))
-            .map(|(&activation, _)| activation)
+            .map(|(&activation, route)| (route.row, activation))
     }
 
     /// Regroups the values by slot.

@@ -172,6 +172,7 @@ fn logits_and_tokens(
         noise.len(),
     );
     let cap = LogitCap::new(descriptor);
+    let offsets = descriptor.logit_offsets(&descriptor.head.bias);
     let select_tokens = |(block_index, noise): (usize, &[Option<Noise>])| {
         let mut best = vec![ArgMax::default(); noise.len()];
         let mut logits = [0i32; ARGMAX_BLOCK.1];
@@ -179,7 +180,7 @@ fn logits_and_tokens(
             let logits = &mut logits[..ARGMAX_BLOCK.1.min(descriptor.vocab as usize - first_id)];
             for (row, (best, noise)) in best.iter_mut().zip(noise).enumerate() {
                 for (logit, j) in logits.iter_mut().zip(first_id..) {
-                    let bias = descriptor.head.bias.get(j).copied().unwrap_or(0);
+                    let bias = offsets.get(j).copied().unwrap_or(0);
                     *logit = cap
                         .apply(acc[j * head_rows + block_index * ARGMAX_BLOCK.0 + row])
                         .wrapping_add(bias);

@@ -71,7 +71,11 @@ impl<'a> Choice<'a> {
                 chooser,
                 index,
                 mask,
-            } => chooser.choose(index, logits, mask),
+            } => chooser
+                .choose(index, logits, mask)
+                // Clients refuse a mask of only suppressed tokens. One that a cluster gets anyway must
+                // not fail the other sequences of its pass.
+                .or_else(|| mask?.choose(logits)),
         };
         id.ok_or(InferError::Drawn)
     }
@@ -88,7 +92,7 @@ pub(super) fn on_cpu(
     shape::check_packed(model, &weights, segment)?;
     let rows = x.len() / model.width as usize;
     let u = normalise_rows(&model.head.norm, x, model.width as usize);
-    let biases = weights.biases.hidden_or(Bias::Head, &model.head.bias);
+    let biases = model.logit_offsets(weights.biases.hidden_or(Bias::Head, &model.head.bias));
     let chunks = head_products(model, &weights, source).map_products(
         &weights.matrices[0],
         model.vocab as usize,
@@ -104,7 +108,7 @@ pub(super) fn on_cpu(
             logits.extend(sums.map(|&sum| cap.apply(sum)));
         }
         logits.truncate(model.vocab as usize);
-        for (logit, &bias) in logits.iter_mut().zip(biases) {
+        for (logit, &bias) in logits.iter_mut().zip(biases.iter()) {
             *logit = i32::wrapping_add(*logit, bias);
         }
         logits
@@ -218,6 +222,7 @@ fn run_head(
         output: PassOutput::Tokens(requests),
         source,
         progress: &|| (),
+        on_out_of_range: &|| (),
     })
 }
 

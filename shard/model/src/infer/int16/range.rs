@@ -2,11 +2,13 @@
 //!
 //! The integer function is defined, and provable, for every input: the residual stream wraps around
 //! and a clamped activation table clips. Either makes it differ from the float model, so the fast
-//! executors report it. Padding rows affect no token and are ignored.
+//! executors report it, and generation marks the rows that it affects. Padding rows affect no token
+//! and are ignored.
 
 use super::forward::wrap_stream;
 use obelysk_protocol::circuit::descriptor::{Int16Model, LayerParams};
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 /// Number of warnings that are remembered, so that they are not repeated. Each model has at most
@@ -59,6 +61,8 @@ pub struct RangeMonitor<'a> {
     layer: usize,
     /// The value at which the activation table is clamped, if it is.
     clamp: Option<i32>,
+    /// A flag for each watched row, which every warning sets. It is empty outside generation.
+    flags: &'a [AtomicBool],
 }
 
 impl<'a> RangeMonitor<'a> {
@@ -69,7 +73,18 @@ impl<'a> RangeMonitor<'a> {
             descriptor,
             layer,
             clamp: Self::clipped_activation(spec),
+            flags: &[],
         }
+    }
+
+    /// Makes every warning set these flags, of which there is one for each row of a pass.
+    pub(super) fn marking(self, flags: &'a [AtomicBool]) -> Self {
+        Self { flags, ..self }
+    }
+
+    /// Returns the monitor of one row, whose warnings do not mark the other sequences of the pass.
+    pub(super) fn of_row(self, row: usize) -> Self {
+        self.marking(self.flags.get(row..=row).unwrap_or_default())
     }
 
     /// Returns the magnitude of a clipped activation, if the layer can clip one.
@@ -110,10 +125,22 @@ impl<'a> RangeMonitor<'a> {
         }
     }
 
+    /// Like [`Self::watch_activations`], for activations of several rows, each with its row.
+    pub(super) fn watch_rows(&self, activations: impl Iterator<Item = (usize, i32)>) {
+        if let Some(clamp) = self.clamp {
+            for (row, _) in activations.filter(|(_, value)| value.wrapping_abs() == clamp) {
+                self.of_row(row).warn(Overflow::Activation);
+            }
+        }
+    }
+
     /// Warns once for each model and kind, because an overflow tends to recur in later layers and
     /// tokens.
     #[cold]
     pub fn warn(&self, overflow: Overflow) {
+        for flag in self.flags {
+            flag.store(true, Ordering::Relaxed);
+        }
         let model = &self.descriptor.name;
         let mut warnings = WARNINGS.lock().unwrap_or_else(PoisonError::into_inner);
         if warnings

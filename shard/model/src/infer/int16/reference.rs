@@ -380,14 +380,13 @@ pub fn head(
             + i64::from(bias(j))
             + i64::from(noise(j, k))
     };
+    let suppressed = descriptor.suppressed_tokens();
+    let allowed = || (0..descriptor.vocab).filter(|id| !suppressed.contains(id));
     let best = |k: usize| {
-        let largest = (0..descriptor.vocab as usize)
-            .map(|j| logit(j, k))
-            .max()
-            .unwrap_or(0);
-        (0..descriptor.vocab as usize)
-            .position(|j| logit(j, k) == largest)
-            .unwrap_or(0) as u32
+        let largest = allowed().map(|id| logit(id as usize, k)).max();
+        allowed()
+            .find(|&id| Some(logit(id as usize, k)) == largest)
+            .unwrap_or(0)
     };
     let tokens = (0..checked.len()).map(best).collect();
     Ok(Int16HeadTrace { u, acc, tokens })

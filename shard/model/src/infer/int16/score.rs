@@ -47,7 +47,7 @@ pub enum ScoreError {
     /// The logits of this token, counted from 0, differ by more than a proof can state.
     #[error(
         "token {0} of the completion is so unlikely that a proof cannot state its gap: check that \
-         the ids come from this model's tokenizer"
+         the ids come from this model's tokenizer, and that the model does not suppress it"
     )]
     TooFar(usize),
 }
@@ -361,6 +361,10 @@ impl RowMeasurer<'_> {
         let too_far = || ScoreError::TooFar(index);
         let vocab = self.model.vocab as usize;
         let served = self.given.completion[index];
+        // Only a suppressed token has this logit. Its probability is 0, so it has no gap.
+        if logits.get(served as usize) == Some(&ABSENT) {
+            return Err(too_far());
+        }
         let mask = self.given.masks.get(index);
         let truncation = self.given.truncation();
         // A list of differences must rank all that top-k keeps. A bounded row has them already.

@@ -26,6 +26,7 @@ use obelysk_protocol::circuit::decoding::Chooser;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::lists::{SequenceLists, TokenMask};
 use obelysk_protocol::circuit::sampling::NoiseSource;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -169,9 +170,16 @@ struct SequenceState {
     recurrent: Vec<RecurrentCache>,
     /// The KV cache on the accelerator. If it exists, those on the CPU are empty.
     accelerator_cache: Option<AcceleratorCache>,
+    /// The first row in which a value has left its calibrated range.
+    first_out_of_range: Option<usize>,
 }
 
 impl SequenceState {
+    fn mark_out_of_range(&mut self, row: usize) {
+        let first = self.first_out_of_range.get_or_insert(row);
+        *first = row.min(*first);
+    }
+
     const fn is_padding(&self) -> bool {
         self.padding_after.is_some()
     }
@@ -293,6 +301,14 @@ impl Stage {
     #[must_use]
     pub fn has_rows(&self, prefix: Prefix) -> bool {
         self.sequence_with_prefix(prefix).is_ok()
+    }
+
+    /// Returns the first row of a sequence in which a value of this stage has left its calibrated
+    /// range.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn first_out_of_range(&self, sequence: u64) -> Option<usize> {
+        self.sequences.get(&sequence)?.first_out_of_range
     }
 
     /// Frees a sequence's KV cache and saved rows.
@@ -461,6 +477,7 @@ impl Stage {
             cache: vec![vec![KvHeadCache::default(); descriptor.kv_heads as usize]; layers],
             recurrent: vec![RecurrentCache::default(); layers],
             accelerator_cache: self.active_offload().map(Offload::new_cache),
+            first_out_of_range: None,
         }
     }
 
@@ -475,6 +492,7 @@ impl Stage {
         let mut state = self.copy_of(descriptor, source, prefix, progress)?;
         state.rows = 0;
         state.padding_after = Some(prefix);
+        state.first_out_of_range = None;
         state.boundaries.fill(Vec::new());
         Ok(state)
     }
@@ -501,6 +519,7 @@ impl Stage {
         let original = self.sequence_with_prefix(prefix)?;
         let mut state = self.new_sequence(descriptor);
         state.rows = self.resumable(original, prefix.rows);
+        state.first_out_of_range = original.first_out_of_range.filter(|&row| row < prefix.rows);
         for (copy, saved) in state.boundaries.iter_mut().zip(&original.boundaries) {
             *copy = saved[..saved.len() / original.rows.max(1) * state.rows].to_vec();
         }
@@ -581,6 +600,7 @@ impl Stage {
         state.rows = resumable
             .checked_sub(state.cache_offset())
             .ok_or(lacks_rows)?;
+        state.first_out_of_range.take_if(|row| *row >= valid_rows);
         for (i, boundary) in state.boundaries.iter_mut().enumerate() {
             let rows = if i == 0 { valid_rows } else { state.rows };
             boundary.truncate(rows * row_width(descriptor, self.segments.start + i));
@@ -685,6 +705,7 @@ impl Stage {
             batch.save(&x, segment + 1 - self.segments.start, states);
             progress();
         }
+        batch.mark_out_of_range(pass.rows_out_of_range(), states);
         Ok(())
     }
 
@@ -849,6 +870,7 @@ impl Batch {
             })
         };
         let rows: Result<Vec<Row>, InferError> = self.tokens.iter().enumerate().map(row).collect();
+        let is_out_of_range = Cell::new(false);
         let pass = Pass {
             segments: segments.clone(),
             rows: &rows?,
@@ -856,6 +878,7 @@ impl Batch {
             output: PassOutput::Rows,
             source,
             progress,
+            on_out_of_range: &|| is_out_of_range.set(true),
         };
         let mut saver = RowSaver {
             batch: self,
@@ -864,7 +887,20 @@ impl Batch {
             states,
             received: 0,
         };
-        accelerator.run_into(&pass, &mut saver)
+        accelerator.run_into(&pass, &mut saver)?;
+        // An accelerator does not say which row it was, so all count as affected.
+        if is_out_of_range.get() {
+            self.mark_out_of_range(0..self.tokens.len(), states);
+        }
+        Ok(())
+    }
+
+    /// Records in their sequences that these rows of the batch have left the calibrated range.
+    fn mark_out_of_range(&self, rows: impl Iterator<Item = usize>, states: &mut [SequenceState]) {
+        for row in rows {
+            let state = &mut states[self.tokens[row].sequence];
+            state.mark_out_of_range(self.positions[row] as usize - state.cache_offset());
+        }
     }
 
     /// Appends the rows of `x` to one boundary of their sequences.

@@ -15,6 +15,7 @@ mod source;
 
 pub(crate) use pipeline::invalid_output;
 
+use super::corrections::omits_corrections;
 use super::{
     Basis, Format, Precision, Recipe, RegisterOptions, Security, Suite, TestText, Trees, Weights,
     limits, purpose,
@@ -27,11 +28,13 @@ use crate::error::{ClusterError, Error, RegistrationError};
 use crate::extension::Extension;
 use crate::host::Host;
 use crate::models::adapters;
+use crate::models::generation_notes::GenerationNotes;
 use crate::models::home::HomeFolder;
 use crate::models::local_source::is_model_file;
 #[doc(hidden)]
 pub use detached::{detach, run_detached};
 use driver::Driver;
+use obelysk_model::import::generation::GenerationSettings;
 use obelysk_model::import::read_config;
 use obelysk_net::CoordinatorAddress;
 use obelysk_net::identity::Id;
@@ -201,7 +204,15 @@ pub fn register_on_cluster(
         }
         return Err(name_is_taken(name, &model));
     }
-    let pipeline = Pipeline::new(source, folder.path(), suite, &options, &chosen)?;
+    let is_uncorrected = omits_corrections(host, folder.path(), None, home.defaults());
+    let pipeline = Pipeline::new(
+        source,
+        folder.path(),
+        suite,
+        &options,
+        &chosen,
+        is_uncorrected,
+    )?;
     let label = pipeline.source().label();
 
     let sizes = pipeline.sizes();
@@ -256,6 +267,10 @@ pub fn register_on_cluster(
     };
     let assembled = build().inspect_err(|error| driver.fail(error))?;
     runtime.block_on(copies::wait_for_majority(host, new_dialer()?));
+    let settings = GenerationSettings::read(folder.path()).unwrap_or_default();
+    for (_, note) in GenerationNotes::new(&settings, &assembled.registered.descriptor).lines() {
+        host.note(&note);
+    }
     let model_id = hex::encode(assembled.manifest.model);
     let mut result = serde_json::json!({
         "job": accepted.job, "name": name, "model_id": model_id, "source": label, "bytes": assembled.manifest.bytes(), "replicas": replicas,

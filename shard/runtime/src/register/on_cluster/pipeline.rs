@@ -15,11 +15,12 @@ use crate::error::{ClusterError, Error, RegistrationError};
 use crate::host::Host;
 use crate::models::manifest::{FIDELITY_FILE, MANIFEST_FILE};
 use crate::models::model_folder::ModelFolder;
+use crate::register::finer::{Candidates, FinerOptions};
 use crate::register::needs::{ModelSizes, SegmentSizes};
 use crate::register::tasks::{Checkpoint, Step, TaskSpec};
 use crate::register::{
-    Basis, Commitments, FeaturePolicy, GroupDigests, Layout, LayoutRequest, Plans, Precision,
-    RegisterOptions, SAMPLE_NOT_CONCLUSIVE, Security,
+    Commitments, FeaturePolicy, GroupDigests, Layout, LayoutRequest, Plans, RegisterOptions,
+    SAMPLE_NOT_CONCLUSIVE, Security,
 };
 use obelysk_model::fetch::remote::{FileDigests, PinnedCheckpoint};
 use obelysk_model::import::{ImportError, ModelConfig};
@@ -55,6 +56,22 @@ const STATISTICS_OUTPUT: usize = 1;
 
 /// The registration pipeline for one checkpoint.
 pub struct Pipeline<'a> {
+    candidates: Candidates,
+    /// The tasks of each plan that may be tried. All have the same source and sizes.
+    attempts: Vec<PlanTasks<'a>>,
+}
+
+/// A model that the nodes have quantised, with its first fidelity report.
+struct Quantised<'a> {
+    tasks: &'a PlanTasks<'a>,
+    /// The outputs of each segment's quantise step.
+    outputs: Vec<Vec<Blob>>,
+    descriptions: Vec<Vec<u8>>,
+    assembled: AssembleOutput,
+}
+
+/// Builds and runs the tasks of one plan.
+struct PlanTasks<'a> {
     source: Arc<PinnedCheckpoint>,
     /// The folder with the checkpoint's small files.
     folder: &'a Path,
@@ -96,6 +113,7 @@ impl<'a> Pipeline<'a> {
         suite: u8,
         options: &Options<'_>,
         chosen: &RegisterOptions,
+        is_uncorrected: bool,
     ) -> Result<Self, Error> {
         let Options {
             format,
@@ -103,7 +121,7 @@ impl<'a> Pipeline<'a> {
             test_text,
             ..
         } = *options;
-        let layout = LayoutRequest::new(chosen, options.recipe)?;
+        let layout = LayoutRequest::new(chosen, options.recipe)?.for_family_of(folder);
         let policy = FeaturePolicy::for_options(chosen);
         let plan =
             Plan::read(folder, &QuantiseOptions::default()).map_err(|error| match error {
@@ -123,10 +141,14 @@ impl<'a> Pipeline<'a> {
                 }
                 other => Error::from(other),
             })?;
+        let plan = if is_uncorrected {
+            plan.uncorrected()
+        } else {
+            plan
+        };
         let plan = options.recipe.slice(plan, options.slice_weights, format)?;
         format.check_feature(plan.first_feature())?;
-        let plan = Basis::apply(options.basis, plan.with_sections(&format.sections())?)?;
-        let plan = Precision::apply(options.precision, plan, policy)?;
+        let plan = plan.with_sections(&format.sections())?;
         if security != Security::default() {
             security.check_config(&ModelConfig::Decoder(plan.config().clone()), suite)?;
         }
@@ -139,25 +161,89 @@ impl<'a> Pipeline<'a> {
         let mut outline = default_outline(&ModelConfig::Decoder(plan.config().clone()))?;
         outline.set_sections(&format.sections())?;
         let expected = layout.resolve(outline, plan.segments() - 2)?;
-        let plans = Plans::new(plan, test_text, layout.trees())?;
-        let tensors = plans.main.open_tensors(source.clone(), &sizes)?;
-        let steps = Steps::new(plans.main, &tensors)?;
+        let tensors = plan.open_tensors(source.clone(), &sizes)?;
+        let finer = FinerOptions::new(chosen);
+        let candidates = Candidates::new(plan, options.basis, options.precision, policy, finer)?;
+        let tasks_of = |plan: &Plan| {
+            let plans = Plans::new(plan.clone(), test_text, layout.trees())?;
+            Ok(PlanTasks {
+                source: source.clone(),
+                folder,
+                steps: Steps::new(plans.main, &tensors)?,
+                sample: plans.sample,
+                suite,
+                earlier: layout.trees().earlier(),
+                layout: layout.clone(),
+                expected: expected.clone(),
+            })
+        };
+        let attempts = candidates.plans().map(tasks_of);
         Ok(Self {
-            source,
-            folder,
-            steps,
-            sample: plans.sample,
-            suite,
-            earlier: layout.trees().earlier(),
-            layout,
-            expected,
+            attempts: attempts.collect::<Result<_, Error>>()?,
+            candidates,
         })
     }
 
     pub fn source(&self) -> &PinnedCheckpoint {
-        &self.source
+        &self.attempts[0].source
     }
 
+    /// Returns the sizes from which the needs of the nodes and the coordinator follow.
+    pub(super) fn sizes(&self) -> ModelSizes<'_> {
+        self.attempts[0].sizes()
+    }
+
+    /// Runs the tasks for all segments on the nodes, and assembles the model.
+    pub fn run(
+        &self,
+        host: &dyn Host,
+        driver: &mut Driver<'_>,
+        accept_low_fidelity: bool,
+    ) -> Result<AssembledModel, Error> {
+        let first = &self.attempts[0];
+        let checkpoint = first.hash_files(driver)?;
+        let mut common = CommonInputs {
+            files: Vec::new(),
+            inputs: vec![driver.add_input(serde_json::to_vec(&checkpoint)?)],
+        };
+        for name in file_names(first.folder)? {
+            common
+                .inputs
+                .push(driver.add_input(std::fs::read(first.folder.join(&name))?));
+            common.files.push(name);
+        }
+        let Quantised {
+            tasks,
+            outputs,
+            descriptions,
+            mut assembled,
+        } = self.candidates.choose(
+            host,
+            |index| self.attempts[index].quantise(driver, &common),
+            |quantised| quantised.assembled.fidelity.divergence,
+        )?;
+        if tasks.sample.is_some() && !assembled.fidelity.passes_by_wide_margin() {
+            host.note(SAMPLE_NOT_CONCLUSIVE);
+            let measured = tasks.measure_full_text(driver, &common, &outputs)?;
+            assembled = tasks.plan().assemble(
+                &descriptions,
+                &download(driver, &measured, STATISTICS_OUTPUT)?,
+            )?;
+        }
+        self.candidates.advise(host, assembled.fidelity.divergence);
+        if let Err(low_fidelity) = assembled.fidelity.check()
+            && !accept_low_fidelity
+        {
+            return Err(RegistrationError::NotOnCluster(format!(
+                "{low_fidelity}. To publish it anyway, run this again with --accept-low-fidelity"
+            ))
+            .into());
+        }
+        tasks.commit(driver, &checkpoint, assembled, &outputs)
+    }
+}
+
+impl PlanTasks<'_> {
     fn plan(&self) -> &Plan {
         self.steps.plan()
     }
@@ -179,8 +265,7 @@ impl<'a> Pipeline<'a> {
             * (plan.calibration_tokens() + 2 * test_tokens) as u64
     }
 
-    /// Returns the sizes from which the needs of the nodes and the coordinator follow.
-    pub(super) fn sizes(&self) -> ModelSizes<'_> {
+    fn sizes(&self) -> ModelSizes<'_> {
         let plan = self.plan();
         let segment_sizes = |segment| {
             let ranges = self.steps.ranges(segment).into_iter();
@@ -201,55 +286,32 @@ impl<'a> Pipeline<'a> {
         }
     }
 
-    /// Runs the tasks for all segments on the nodes, and assembles the model.
-    pub fn run(
+    /// Has the nodes calibrate, quantise and measure all segments.
+    fn quantise(
         &self,
-        host: &dyn Host,
         driver: &mut Driver<'_>,
-        accept_low_fidelity: bool,
-    ) -> Result<AssembledModel, Error> {
-        let checkpoint = self.hash_files(driver)?;
-        let mut common = CommonInputs {
-            files: Vec::new(),
-            inputs: vec![driver.add_input(serde_json::to_vec(&checkpoint)?)],
-        };
-        for name in file_names(self.folder)? {
-            common
-                .inputs
-                .push(driver.add_input(std::fs::read(self.folder.join(&name))?));
-            common.files.push(name);
-        }
-        let scans = self.scan(driver, &common)?;
+        common: &CommonInputs,
+    ) -> Result<Quantised<'_>, Error> {
+        let scans = self.scan(driver, common)?;
         // The summaries determine the residual stream's scale and each segment's quantisation
         // settings.
         let settings = self
             .plan()
             .choose(&download(driver, &scans, SUMMARY_OUTPUT)?)?;
-        let outputs = self.quantise_and_measure(driver, &common, &scans, settings)?;
+        let outputs = self.quantise_and_measure(driver, common, &scans, settings)?;
         let quantised: Vec<Vec<Blob>> = outputs.iter().step_by(2).cloned().collect();
         let measured: Vec<Vec<Blob>> = outputs.iter().skip(1).step_by(2).cloned().collect();
         let descriptions = download(driver, &quantised, DESCRIPTION_OUTPUT)?;
-        let mut assembled = self.first_measurement().assemble(
+        let assembled = self.first_measurement().assemble(
             &descriptions,
             &download(driver, &measured, STATISTICS_OUTPUT)?,
         )?;
-        if self.sample.is_some() && !assembled.fidelity.passes_by_wide_margin() {
-            host.note(SAMPLE_NOT_CONCLUSIVE);
-            let measured = self.measure_full_text(driver, &common, &quantised)?;
-            assembled = self.plan().assemble(
-                &descriptions,
-                &download(driver, &measured, STATISTICS_OUTPUT)?,
-            )?;
-        }
-        if let Err(low_fidelity) = assembled.fidelity.check()
-            && !accept_low_fidelity
-        {
-            return Err(RegistrationError::NotOnCluster(format!(
-                "{low_fidelity}. To publish it anyway, run this again with --accept-low-fidelity"
-            ))
-            .into());
-        }
-        self.commit(driver, &checkpoint, assembled, &quantised)
+        Ok(Quantised {
+            tasks: self,
+            outputs: quantised,
+            descriptions,
+            assembled,
+        })
     }
 
     /// Has the nodes commit the weights, and lists all files of the model.

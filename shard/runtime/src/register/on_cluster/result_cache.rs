@@ -46,9 +46,10 @@ impl CachedResult {
             Some(Attention::Fine) => " fine",
             _ => "",
         };
+        let finer = if switches.try_finer { " finer" } else { "" };
         // A change of the debug format causes a cache miss, after which `--replace` is needed.
         let key = format!(
-            "{options:?}{purpose}{attention} {replicas} {versions:?} {:?}",
+            "{options:?}{purpose}{attention}{finer} {replicas} {versions:?} {:?}",
             digests(small_files)?
         );
         let name = format!(

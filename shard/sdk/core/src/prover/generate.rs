@@ -9,7 +9,7 @@ use obelysk_net::service::generate::NextMask;
 use obelysk_protocol::circuit::lists;
 use obelysk_response::schema::{Matcher, SchemaError};
 use obelysk_runtime::inference::generate::{
-    Generation, StartMasks, Tokens, complete_all, require_decoder, require_one_chain,
+    Completions, Generation, StartMasks, complete_all, require_decoder, require_one_chain,
     require_one_proof,
 };
 use obelysk_runtime::inference::generation_devices::GenerationDevices;
@@ -55,8 +55,9 @@ impl Prover {
         let constraint = request.constraint.as_ref();
         let constraint = constraint.map(|it| it.for_model(model)).transpose()?;
         let model = &self.with_product_cache(model);
-        let tokens = self.choose_tokens(model, &prompts, request, constraint.as_ref())?;
-        let mut inference = Inference::exact(model, tokens);
+        let generated = self.choose_tokens(model, &prompts, request, constraint.as_ref())?;
+        let mut inference = Inference::exact(model, generated.tokens);
+        inference.out_of_range = generated.out_of_range;
         if request.decoding.is_plain() && !is_masked {
             return Ok(inference);
         }
@@ -183,7 +184,7 @@ impl Prover {
         prompts: &[Prompt],
         request: &Request,
         constraint: Option<&ModelConstraint>,
-    ) -> Result<Tokens, Error> {
+    ) -> Result<Completions, Error> {
         self.link_gpus()?;
         let host = self.reporter.host();
         let remote = self.cluster.as_ref().and_then(Cluster::remote);
@@ -218,8 +219,9 @@ impl ModelConstraint {
         };
         let mut matcher = Matcher::new(rules, self.vocabulary.clone()).map_err(refusal)?;
         let failure = failure.clone();
+        let suppressed = self.suppressed.clone();
         Ok(Box::new(move |completion| {
-            let mask = matcher.mask_after(completion);
+            let mask = matcher.usable_mask_after(completion, &suppressed);
             if let Err(error) = &mask
                 && *error != SchemaError::TooManyMasks
             {

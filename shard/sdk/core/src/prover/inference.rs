@@ -35,6 +35,7 @@ pub struct Inference {
     /// The completions, while their token lists are still to be measured.
     pub(super) unmeasured: Vec<GivenCompletion>,
     pub(super) products: Option<Arc<ProductCache>>,
+    pub(super) out_of_range: Vec<bool>,
     texts: Vec<SequenceText>,
     ends: Vec<Option<CompletionEnd>>,
 }
@@ -50,6 +51,7 @@ impl Inference {
             ends: decoder.completion_ends(ids, sequences),
             measured,
             unmeasured: Vec::new(),
+            out_of_range: Vec::new(),
         }
     }
 
@@ -120,6 +122,14 @@ impl Inference {
     #[must_use]
     pub fn ends(&self) -> &[Option<CompletionEnd>] {
         &self.ends
+    }
+
+    /// Returns, for each generated completion, whether a value left the range that the model was
+    /// calibrated for. Such an answer can be proved, but may differ from the float model's. The list
+    /// is empty for given completions and for an encoder.
+    #[must_use]
+    pub fn out_of_range(&self) -> &[bool] {
+        &self.out_of_range
     }
 
     /// Returns the token ids of the prompt and of the completion.

@@ -184,7 +184,7 @@ impl<D: Device> ForwardPass<'_, D> {
     ) -> Option<()> {
         let acc = &accumulators.values;
         let tokens = model.head_outputs();
-        let bias = &model.head.bias;
+        let bias = &*model.logit_offsets(&model.head.bias);
         if acc.len != tokens * rows.len()
             || !(bias.is_empty() || bias.len() == model.vocab as usize)
         {

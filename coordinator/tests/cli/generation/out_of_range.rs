@@ -1,0 +1,122 @@
+//! Tests that a value outside the calibrated range marks its answer, wherever that is generated.
+
+use super::{Cluster, SETTINGS, registrar_home};
+use crate::agents::verify_as_released;
+use crate::endpoint::{Server, download};
+use crate::seeds::copy_private_folder;
+use crate::toy::TestHome;
+use obelysk_model::{StoredModel, WeightSource as _, store, toy};
+use obelysk_protocol::circuit::descriptor::Descriptor;
+use serde_json::{Value, json};
+
+const METRIC: &str = r#"obelysk_serve_out_of_range_answers_total{model_name="tiny"}"#;
+
+/// Registers the shared model again as `tiny`, with a first layer that clips its activations.
+fn clipping_home() -> TestHome {
+    let home = registrar_home();
+    let source = home.path("clipping");
+    copy_private_folder(&home.path("home/models/tiny"), &source);
+    let model = StoredModel::open(&source, 0).unwrap();
+    let Descriptor::Language(mut descriptor) = model.descriptor().clone() else {
+        unreachable!()
+    };
+    // As in a real table, no negative activation is as large as the limit.
+    let layer = &mut descriptor.layers[0];
+    let limit = 1 - layer.activation_table().iter().min().unwrap();
+    toy::clip_activation(layer, limit);
+    store::write_descriptor(&source, &Descriptor::Language(descriptor)).unwrap();
+    home.run(&[
+        "model",
+        "register",
+        "clipping",
+        "--name",
+        "tiny",
+        "--replace",
+    ])
+    .expect(0);
+    home
+}
+
+fn request() -> Value {
+    json!({ "model": "tiny", "prompt": "Hi", "max_tokens": 2 })
+}
+
+fn assert_counts(server: &Server, answers: usize) {
+    let metrics = server.get("/metrics", &[]).body;
+    assert!(
+        metrics.contains(&format!("{METRIC} {answers}\n")),
+        "{metrics}"
+    );
+}
+
+#[test]
+fn a_marked_response_verifies_strictly_and_others_have_no_mark() {
+    let plain = registrar_home();
+    let server = Server::start(&plain, &["--prove", "none"]);
+    let response = server.post("/v1/completions", &[], &request()).json();
+    assert_eq!(response["obelysk"].get("out_of_range"), None);
+    assert_counts(&server, 0);
+
+    let home = clipping_home();
+    let server = Server::start(&home, &["--batch-wait", "1s"]);
+    let mut streamed = request();
+    streamed["stream"] = true.into();
+    streamed["prompt"] = json!(["Hi", "Hi"]);
+    for request in [request(), streamed] {
+        let body = server.post("/v1/completions", &[], &request).body;
+        let marked = body
+            .lines()
+            .rfind(|line| line.contains(r#""out_of_range":true"#));
+        let marked: Value =
+            serde_json::from_str(marked.expect(&body).trim_start_matches("data: ")).unwrap();
+        let id = marked["obelysk"]["proofs"][0]["id"].as_str().unwrap();
+        let proof = server.wait_for_proof(id);
+        download(
+            &server,
+            proof["file_url"].as_str().unwrap(),
+            &home.path("p.obk"),
+        );
+        home.write("request.json", request.to_string().as_bytes());
+        home.write("body", body.as_bytes());
+        let files = ["--prompt-from", "request.json", "--response", "body"];
+        home.run(
+            &[
+                &["verify", "p.obk", "--model", "tiny", "--strict"],
+                &files[..],
+            ]
+            .concat(),
+        )
+        .expect(0);
+    }
+    assert_counts(&server, 3);
+
+    let response = server.post("/v1/completions", &[], &request()).json();
+    assert_eq!(response["obelysk"]["out_of_range"], true);
+    let saved = [json!({ "request": request(), "response": response })];
+    for release in ["c9cbc35e", "d9c75eaa"] {
+        if let Some(verdicts) = verify_as_released(release, &home, &server, &saved) {
+            assert!(!verdicts[0].is_string(), "{release}: {verdicts}");
+        }
+    }
+}
+
+#[test]
+fn nodes_mark_an_answer_as_one_process_does() {
+    let home = clipping_home();
+    let generate = ["generate", "--prompt", "Hi", "--max-tokens", "2"];
+    let local = home.run(&[&generate[..], &["--model", "tiny", "--json"]].concat());
+    let mut cluster = Cluster::start(SETTINGS);
+    cluster.push_model(&home);
+    cluster.add_node(TestHome::empty());
+    cluster.add_node(TestHome::empty());
+    cluster.wait_for_placement(2);
+    for output in [local, cluster.run(&generate)] {
+        let output = output.expect(0);
+        assert_eq!(output.json()["out_of_range"], json!([true]));
+        assert!(output.stderr.contains("in 1 of 1 answers a value left"));
+    }
+    let server = cluster.serve(&["--prove", "none"]);
+    let response = server.post("/v1/completions", &[], &request()).json();
+    assert_eq!(response["obelysk"]["out_of_range"], true);
+    assert_counts(&server, 1);
+}

@@ -1,0 +1,198 @@
+//! Tests that registration obeys or names a model's settings of generation, that the id of earlier
+//! releases stays usable, and that `--try-finer` keeps the best options.
+
+use crate::checkpoint_server::CheckpointServer;
+use crate::cluster_register::isolate_environment;
+use crate::registering::{model_id, overwrite_tensor, register};
+use crate::toy::{RunOutput, TestHome};
+use crate::verdicts::edit_json;
+use obelysk_model::tiny::{self, Family, Options, WeightFormat};
+use serde_json::{Value, json};
+
+/// Returns a home folder with a checkpoint in `float`.
+fn checkpoint() -> TestHome {
+    let home = TestHome::empty();
+    std::fs::create_dir(home.path("float")).unwrap();
+    let options = Options {
+        layers: 1,
+        stored: WeightFormat::F32,
+        ..Options::for_family(Family::Llama)
+    };
+    tiny::write(Family::Llama, &home.path("float"), 1, &options).unwrap();
+    home.write_short_texts("float");
+    home
+}
+
+fn run(home: &TestHome, line: &str) -> RunOutput {
+    home.run(&line.split(' ').collect::<Vec<_>>())
+}
+
+fn with_defaults(home: &TestHome, release: &str, line: &str) -> RunOutput {
+    let mut command = home.command(&line.split(' ').collect::<Vec<_>>());
+    let output = command.env("OBELYSK_DEFAULTS", release).output();
+    output.unwrap().into()
+}
+
+/// Returns the completion of the one sequence that a command has generated.
+fn completion(output: RunOutput) -> Vec<u64> {
+    let output = output.expect(0).json();
+    let ids: Vec<u64> = serde_json::from_value(output["ids"].clone()).unwrap();
+    ids[output["sequences"][0][0].as_u64().unwrap() as usize..].to_vec()
+}
+
+fn set_settings(home: &TestHome, settings: &Value) {
+    home.write(
+        "float/generation_config.json",
+        settings.to_string().as_bytes(),
+    );
+}
+
+/// Moves the chat template from the tokenizer's settings to `chat_template.json`.
+fn move_template(home: &TestHome) {
+    edit_json(&home.path("float/tokenizer_config.json"), |config| {
+        let file = json!({ "chat_template": config["chat_template"].take() }).to_string();
+        home.write("float/chat_template.json", file.as_bytes());
+    });
+}
+
+#[test]
+fn suppressed_tokens_are_never_generated_and_the_earlier_id_stays_usable() {
+    let home = checkpoint();
+    register(&home, "plain", &[]).expect(0);
+    let generate = "generate --prompt Hi --max-tokens 3 --json --model";
+    let token = completion(run(&home, &format!("{generate} plain")))[0];
+    let settings = json!({
+        "eos_token_id": tiny::EOS, "suppress_tokens": [token], "repetition_penalty": 1.1,
+        "begin_suppress_tokens": [9],
+    });
+    set_settings(&home, &settings);
+    let registered = register(&home, "new", &[]).expect(0);
+    for phrase in [
+        "never be generated",
+        "repetition_penalty 1.1",
+        "begin_suppress_tokens [9]",
+    ] {
+        assert!(registered.stderr.contains(phrase), "{}", registered.stderr);
+    }
+    let shown = run(&home, "model show new --json").expect(0).json();
+    assert_eq!(shown["generation"]["suppressed_tokens"], json!([token]));
+    assert_eq!(
+        shown["generation"]["penalties"],
+        json!(["repetition_penalty 1.1"])
+    );
+    let biased = format!("{generate} new --logit-bias {token}=100");
+    assert!(!completion(run(&home, &biased)).contains(&token));
+    let prove = "prove --prompt Hi --max-tokens 3 --json --continuable --out new.obk --model new";
+    assert!(!completion(run(&home, prove)).contains(&token));
+    run(&home, "verify new.obk --model new").expect(0);
+    let checked = run(&home, "model check new --source float").expect(0);
+    assert!(!checked.stdout.contains("generation settings"));
+
+    // An earlier recipe gives the earlier function, and the name then keeps it.
+    let earlier = with_defaults(&home, "0.2.1", "model register float --json --name old").expect(0);
+    let again = register(&home, "old", &[]).expect(0);
+    assert_eq!(model_id(&again), model_id(&earlier));
+    assert!(again.stderr.contains("--replace"), "{}", again.stderr);
+    let prove = "prove --prompt Hi --max-tokens 1 --json --out old.obk --model old";
+    assert_eq!(completion(run(&home, prove)), [token]);
+    let checked = run(&home, "model check old --source float").expect(0);
+    assert!(checked.stdout.contains("generation settings"));
+    run(&home, "verify old.obk --model new").expect(1);
+    let pinned = format!(
+        "verify old.obk --model new --model-id {}",
+        model_id(&earlier)
+    );
+    run(&home, &pinned).expect(0);
+}
+
+#[test]
+fn an_end_token_and_a_template_that_only_other_files_have_are_obeyed() {
+    let home = checkpoint();
+    set_settings(&home, &json!({ "eos_token_id": 4 }));
+    move_template(&home);
+    register(&home, "new", &[]).expect(0);
+    with_defaults(&home, "0.2.1", "model register float --name old").expect(0);
+    let eos = u64::from(tiny::EOS);
+    let generate = format!("generate --prompt Hi --max-tokens 2 --logit-bias {eos}=100 --json");
+    assert_eq!(
+        completion(run(&home, &format!("{generate} --chat --model new"))),
+        [eos]
+    );
+    assert_eq!(
+        completion(run(&home, &format!("{generate} --model old"))),
+        [eos, eos]
+    );
+    let refused = run(&home, &format!("{generate} --chat --model old")).expect(2);
+    assert!(refused.stderr.contains("no chat template"));
+    for name in ["new", "old"] {
+        run(&home, &format!("model check {name} --source float")).expect(0);
+    }
+}
+
+#[test]
+fn a_published_model_that_was_misread_verifies_under_either_recipe() {
+    let publisher = checkpoint();
+    move_template(&publisher);
+    let hub = CheckpointServer::start(&publisher.path("float"));
+    let homes = [TestHome::empty(), TestHome::empty()];
+    let run = |index: usize, line: &str| -> RunOutput {
+        let args: Vec<&str> = line.split(' ').chain(["--model", "hf:org/tiny"]).collect();
+        let mut command = isolate_environment(homes[index].command(&args));
+        command.env("OBELYSK_DEFAULTS", ["0.2.1", "0.2.2"][index]);
+        let output = command.env("HF_ENDPOINT", hub.url()).output();
+        RunOutput::from(output.unwrap()).expect(0)
+    };
+    run(0, "prove --prompt Hi --max-tokens 1 --out own.obk");
+    // This needs the download to have `chat_template.json`.
+    run(1, "prove --chat --prompt Hi --max-tokens 1 --out own.obk");
+    for (verifier, prover, recipe) in [(1, 0, "0.2.0"), (0, 1, "0.2.2")] {
+        homes[verifier].write("other.obk", &homes[prover].read("own.obk"));
+        let notes = run(verifier, "verify other.obk").stderr;
+        assert!(
+            notes.contains(&format!("recipe of release {recipe}")),
+            "{notes}"
+        );
+    }
+}
+
+#[test]
+fn a_poor_report_names_the_finer_options_and_one_option_keeps_the_best() {
+    let home = checkpoint();
+    // One large channel of the first token leaves the others few bits, unless the basis is rotated.
+    overwrite_tensor(&home, "model.embed_tokens.weight", &[300.0]);
+    let divergence = |name: &str| {
+        let shown = run(&home, &format!("model show {name} --json")).expect(0);
+        shown.json()["fidelity"]["divergence"].as_f64().unwrap()
+    };
+    let plain = register(&home, "plain", &["--accept-low-fidelity"]).expect(0);
+    assert!(
+        plain
+            .stderr
+            .contains("--basis rotated --precision extended may")
+    );
+    let finer = register(&home, "finer", &["--try-finer"]).expect(0);
+    assert!(divergence("plain") > 0.001 && divergence("finer") < 0.001);
+    let explicit = ["--basis", "rotated", "--precision", "extended"];
+    let explicit = register(&home, "explicit", &explicit).expect(0);
+    assert_eq!(model_id(&finer), model_id(&explicit));
+    run(&home, "model check finer --source float").expect(0);
+
+    let fixed = [
+        "--try-finer",
+        "--basis",
+        "original",
+        "--accept-low-fidelity",
+    ];
+    let fixed = register(&home, "fixed", &fixed).expect(0);
+    assert!(
+        fixed.stderr.contains("trying --precision extended") && !fixed.stderr.contains("rotated")
+    );
+    let unfinished = std::fs::read_dir(home.path("home/models"))
+        .unwrap()
+        .flatten();
+    assert!(
+        unfinished
+            .into_iter()
+            .all(|it| !it.file_name().to_string_lossy().contains("unfinished"))
+    );
+}
