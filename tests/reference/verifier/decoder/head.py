@@ -121,9 +121,10 @@ def add_up_mass(circuit: Circuit, block: list[CheckedRow], limbs: list[list[Colu
 
 
 def logit_adjustments(model: Model, row: CheckedRow) -> Array:
-    """Returns the public addends that give ties to the smaller index, rule out padding tokens, sample, list, and bound."""
+    """Returns the public addends that give ties to the smaller index, rule out absent tokens, sample, list, and bound."""
     values = np.zeros(model.logits, dtype=np.int64)
     values[model.vocabulary :] -= 2**29
+    values[model.suppressed] -= 2**29
     if row.bounds:
         values[: model.vocabulary] -= row.bounds.logits
         return values

@@ -14,11 +14,14 @@ def bounds(model: Model, sequence: Sequence, index: int) -> list[int]:
     scores = Scores(model, sequence, index)
     candidates = sequence.candidates[index]
     allowed = allowed_tokens(model, sequence, index)
+    suppressed = set(model.suppressed)
     last, last_score = scores.ranked(candidates)[-1]
 
     def bound(j: int) -> int:
         if j in candidates:
             return candidates[j]
+        if j in suppressed:
+            return 0
         if j not in allowed:
             return MAX_LOGIT
         # A score never falls as its logit rises, so the logits that rank j after the last candidate come first.

@@ -15,7 +15,7 @@ MAX_BIAS = 100 * MILLION
 
 def allowed_tokens(model: Model, sequence: Sequence, index: int) -> set[int]:
     mask = sequence.masks.get(index)
-    return {j for j in range(model.vocabulary) if mask is None or mask >> j & 1}
+    return {j for j in range(model.vocabulary) if mask is None or mask >> j & 1} - set(model.suppressed)
 
 
 class Scores:

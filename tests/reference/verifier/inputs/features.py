@@ -93,6 +93,7 @@ class Features:
     latents: Latents | None = None
     sigmoid_routing: SigmoidRouting | None = None
     fine_attention: bool = False
+    suppressed: tuple[int, ...] = ()
     dense_block: DenseBlock | None = None
 
 
@@ -166,6 +167,8 @@ def read_feature(reader: Reader, tag: int, features: Features) -> None:
             )
         case 21:
             features.fine_attention = True
+        case 22:
+            features.suppressed = tuple(read_nonempty_list(reader, "suppressed tokens").tolist())
         case 23:
             features.dense_block = read_dense_block(reader)
         case _:

@@ -67,6 +67,10 @@ class Model:
     logit_fraction_bits: int | None  # f, if the model can sample
 
     @property
+    def suppressed(self) -> list[int]:  # S
+        return list(self.layers[-1].features.suppressed) if self.layers else []
+
+    @property
     def tile_log(self) -> int:
         return self.tile_inputs_log + self.tile_outputs_log
 

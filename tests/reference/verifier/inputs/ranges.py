@@ -70,6 +70,14 @@ def check_layer(model: Model, layer: Layer) -> None:
     check_vector("activation", layer.activation, 2**16, 2**20 - 1)
 
 
+def check_suppressed(model: Model) -> None:
+    tokens = model.suppressed
+    require(tokens == sorted(set(tokens)), "suppressed tokens do not ascend")
+    require(tokens[0] >= 0 and tokens[-1] < model.vocabulary, "a suppressed token is outside the vocabulary")
+    require(len(tokens) < model.vocabulary, "all tokens are suppressed")
+    require(not any(model.head_biases[j] for j in tokens if j < len(model.head_biases)), "a suppressed token has a bias")
+
+
 def check_features(model: Model, index: int) -> None:
     features = model.layers[index].features
     within("stream shift", features.stream_shift, 0, 8)
@@ -95,6 +103,9 @@ def check_features(model: Model, index: int) -> None:
     if features.logit_cap:
         require(index == len(model.layers) - 1, "the cap on logits is not in the last layer")
         require(len(model.head_biases) == 0, "capped logits have biases")
+    if features.suppressed:
+        require(index == len(model.layers) - 1, "suppressed tokens are not in the last layer")
+        check_suppressed(model)
     if features.latents:
         check_latents(model, features.latents)
     if features.dense_block:

@@ -114,7 +114,7 @@ def lay_out_rows(
         rows += [Row(token, position, start) for position, token in enumerate(text[n:-1], start=n)]
         if not (link and link.role is Role.ENDS_WITHIN_PROMPT):
             checked += checked_rows(model, sequence, start - n)
-    padding_row = CheckedRow(TokenList(int(model.head_biases.argmax()) if len(model.head_biases) else 0))
+    padding_row = CheckedRow(TokenList(padding_target(model)))
     if padding:
         checked += [padding_row] * (padding.checked_rows - len(checked))
     blocks = in_blocks(rows, Row(None, 0, rows[-1].start), min(block_log(len(rows)), 9))
@@ -154,3 +154,11 @@ def in_blocks(rows: list[T], padding: T, log: int) -> list[list[T]]:
     size = 1 << log
     padded = rows + [padding] * (-len(rows) % size)
     return [padded[i : i + size] for i in range(0, len(padded), size)]
+
+
+def padding_target(model: Model) -> int:
+    """Returns the token that a row of zeros chooses: the first with the largest logit."""
+    logits = model.head_biases.tolist() or [0] * model.vocabulary
+    for j in model.suppressed:
+        logits[j] -= 2**29
+    return int(logits.index(max(logits)))
