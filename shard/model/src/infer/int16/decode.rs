@@ -496,8 +496,7 @@ impl<'a> ForwardPass<'a> {
         };
         let (outputs, wrapped_rows) = delta.run(projected, gates, caches);
         for row in wrapped_rows.into_iter().filter(|&row| self.is_token(row)) {
-            let _ = row;
-            layer.monitor.warn(Overflow::Recurrence);
+            layer.monitor.of_row(row).warn(Overflow::Recurrence);
         }
         let o = layer.matrices.feature(FeatureMatrix::DeltaOutput);
         let inputs = self.limb_columns(o.inputs, |row, low, high| {
@@ -508,7 +507,8 @@ impl<'a> ForwardPass<'a> {
                 [low[j], high[j]] = limbs(spec.o, gated_output(spec, activation, value.into()));
             }
             if self.is_token(row) {
-                layer.monitor.watch_activations(std::iter::once(largest));
+                let monitor = layer.monitor.of_row(row);
+                monitor.watch_activations(std::iter::once(largest));
             }
         });
         layer.products.multiply_all(&[o], &inputs)

@@ -35,7 +35,8 @@ impl ForwardPass<'_> {
                 .map(|(n, &limbs)| add_to_stream(down, n, 0, limbs))
                 .collect();
             let watched = if self.is_token(row) { width } else { 0 };
-            layer.monitor.wrap(Overflow::Branch, &mut x, watched);
+            let monitor = layer.monitor.of_row(row);
+            monitor.wrap(Overflow::Branch, &mut x, watched);
             let output = ResidualAddTrace {
                 x,
                 ..ResidualAddTrace::default()
