@@ -256,7 +256,10 @@ fn ci_runs_the_two_quickstart_commands() {
     );
     // CI runs the demo with the binary that the tests built, because a second build would compile
     // everything again.
-    assert!(ci.contains("\"$obelysk\" demo --continued") && ci.contains("cargo test --locked --workspace"));
+    assert!(
+        ci.contains("\"$obelysk\" demo --continued")
+            && ci.contains("cargo test --locked --workspace")
+    );
 }
 
 #[test]

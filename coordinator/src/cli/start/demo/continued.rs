@@ -51,7 +51,7 @@ pub(super) fn run(out: &Out, home: &Home, args: &DemoArgs, model: &Model) -> Res
     let prover = home.sdk(out).prover(DeviceChoice::Cpu)?;
     // A model that cannot continue a proof is refused before it generates anything.
     prover.check(model, &ProveOptions::default().continuable(true), false)?;
-    let demo = Demo {
+    let mut demo = Demo {
         out,
         home,
         model,
@@ -103,7 +103,12 @@ fn next_prompt(first: Prompt, answer: &Inference) -> Prompt {
 
 impl Demo<'_> {
     /// Generates an answer, proves it into `file` and verifies that.
-    fn step(&self, prompt: Prompt, earlier: Option<&Step>, file: PathBuf) -> Result<Step, Failure> {
+    fn step(
+        &mut self,
+        prompt: Prompt,
+        earlier: Option<&Step>,
+        file: PathBuf,
+    ) -> Result<Step, Failure> {
         let request = Request::new(prompt).max_tokens(self.max_tokens);
         let inference = self.model.generate(&request)?;
         let mut proving = ProveOptions::default().continuable(true);
