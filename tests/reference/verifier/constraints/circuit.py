@@ -16,8 +16,14 @@ from .interval import Interval
 from .items import Z_IN, Constraint, Evaluation, Factor, IndexedBlock, Lookup, Matrix, Point, Product, Relation
 from .system import ConstraintSystem
 
-# The columns that stand for the leading blocks of a layer's state.
-StateColumns = list[Column]
+
+@dataclass(frozen=True)
+class StateColumns:
+    """The columns that stand for consecutive blocks of a layer's state. One column can stand for several."""
+
+    columns: list[Column]
+    cells: int | None = None  # of a delta slice's whole state; those of pages depend on the text
+    first_cell: int = 0
 
 
 @dataclass(frozen=True)
@@ -44,7 +50,7 @@ class Circuit(ConstraintSystem):
         self.products: list[Product] = []
         self.weight_rows_by_segment: list[int] = []
         self.deferred_outputs: dict[int, list[Evaluation]] = {}
-        # In a link, both have an entry for each layer with attention.
+        # In a link, both have an entry for each layer with a state.
         self.own_states: list[StateColumns] = []
         self.parent_states: list[StateColumns] = []
         self.indexed_blocks: list[IndexedBlock] = []

@@ -47,7 +47,8 @@ def read_chain(reader: Reader, registration: Registration, checkpoints: list[Che
             bits = min(bits, parent.security_thousandths / 1000)
             thousandths = min(thousandths, parent.security_thousandths)
             require(bits >= MIN_SECURITY_BITS, f"the parent has only {bits:.3f} bits of security")
-        checkpoint = Checkpoint(registration.model_id, link.text[:-1], link.state_roots, thousandths)
+        prompt_slot = proof.rows.slots.positions[0] if proof.rows.slots else None
+        checkpoint = Checkpoint(registration.model_id, link.text[:-1], link.state_roots, thousandths, prompt_slot)
         chain.append(ChainEntry(link, proof, bits, checkpoint))
     return chain
 

@@ -53,7 +53,7 @@ def read_link(reader: Reader, registration: Registration, mode: int, sequences: 
     sequence.inherited = reader.array("inherited ids", "<u4", reader.count("inherited ids", MAX_TEXT_ROWS)).tolist()
     sequence.answer_start = reader.u32("answer start")
     parent_id = reader.take("id of the parent", 32) if sequence.inherited else ZERO_DIGEST
-    with_state = groups_with_attention(registration)
+    with_state = groups_with_state(registration)
     state_roots = [reader.take("state root", 32) for _ in with_state]
     role = role_of(sequence, sequence.answer_start)
     link = Link(sequence.text, len(sequence.inherited), sequence.answer_start, role, parent_id, state_roots)
@@ -62,7 +62,7 @@ def read_link(reader: Reader, registration: Registration, mode: int, sequences: 
     require(link.rows <= max_text_rows(model) and len(link.text) <= model.positions, "a link's text is too long")
     require(max(link.text) < model.vocabulary, "a token is outside the vocabulary")
     for root, has_state in zip(state_roots, with_state, strict=True):
-        require(has_state or root == ZERO_DIGEST, "a group without attention has a state root")
+        require(has_state or root == ZERO_DIGEST, "a group without a state has a state root")
     return link
 
 
@@ -71,10 +71,10 @@ def max_text_rows(model: Model) -> int:
     return MAX_TEXT_ROWS if kinds == {True} else MAX_STANDARD_TEXT_ROWS
 
 
-def groups_with_attention(registration: Registration) -> list[bool]:
-    attends = [False, *(layer.features.has_attention for layer in registration.model.layers), False]
-    groups = groupby(zip(registration.roots, attends, strict=True), key=lambda segment: segment[0])
-    return [any(has_attention for _, has_attention in segments) for _, segments in groups]
+def groups_with_state(registration: Registration) -> list[bool]:
+    stateful = [False, *(layer.features.has_state for layer in registration.model.layers), False]
+    groups = groupby(zip(registration.roots, stateful, strict=True), key=lambda segment: segment[0])
+    return [any(has_state for _, has_state in segments) for _, segments in groups]
 
 
 def role_of(sequence: Sequence, answer_start: int) -> Role:
@@ -93,4 +93,5 @@ def check_parent(registration: Registration, link: Link, parent: Checkpoint) -> 
     require(parent.id == link.parent_id, "a link names another parent")
     require(parent.model_id == registration.model_id, "the parent is of another model")
     require(len(parent.state_roots) == len(link.state_roots), "the parent has the wrong number of state roots")
+    require((parent.prompt_slot is not None) == registration.model.is_hybrid, "the parent has the wrong format for its model")
     require(parent.ids[: link.inherited] == link.text[: link.inherited], "the parent does not have the inherited ids")

@@ -47,7 +47,7 @@ def add_pages(circuit: Circuit, rows: Rows, own: list[list[Column]]) -> list[lis
 
 
 def flatten(pages: list[list[Column]]) -> StateColumns:
-    return [block for page in pages for block in page]
+    return StateColumns([block for page in pages for block in page])
 
 
 def page_selections(rows: Rows, t: int) -> dict[int, Select]:

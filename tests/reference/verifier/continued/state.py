@@ -1,4 +1,4 @@
-"""A span's state oracles, and the claims that its pages are their leading blocks."""
+"""A span's state oracles, and the claims that its pages and slots are blocks of them."""
 
 from dataclasses import dataclass
 
@@ -26,11 +26,11 @@ class StateTree:
 class StateOracle:
     tree: StateTree
     layers: list[StateColumns]
-    rows_per_layer: int
+    rows_by_layer: list[int]
 
     @property
     def rows(self) -> int:
-        return len(self.layers) * self.rows_per_layer
+        return sum(self.rows_by_layer)
 
 
 def state_oracles(circuit: Circuit, trees: list[StateTree]) -> list[StateOracle]:
@@ -40,7 +40,8 @@ def state_oracles(circuit: Circuit, trees: list[StateTree]) -> list[StateOracle]
     for tree, layers in zip(trees, (circuit.own_states, circuit.parent_states), strict=False):
         if layers:
             cells = ceil_div(tree.text_rows, PAGE_ROWS) * page_cells
-            oracles.append(StateOracle(tree, layers, ceil_div(cells, 1 << circuit.model.row_log)))
+            rows = [ceil_div(layer.cells or cells, 1 << circuit.model.row_log) for layer in layers]
+            oracles.append(StateOracle(tree, layers, rows))
             require(oracles[-1].rows <= 2**22, "a state has too many rows")
     return oracles
 
@@ -49,15 +50,15 @@ def batch_columns(
     transcript: Transcript, model: Model, oracle: StateOracle, column_values: Felts, r: Felts
 ) -> tuple[list[Felt], Felts, Felt]:
     """Returns Omega, the tile point and the claimed value."""
-    values = [column_values[column.index] for layer in oracle.layers for column in layer]
+    values = [column_values[column.index] for layer in oracle.layers for column in layer.columns]
     gamma = transcript.draw_point("state.gamma", lg(len(values)))
-    e = min(model.row_log, PAGE_LOG + model.k_blocks.log)
+    e = min(model.row_log, PAGE_LOG + model.k_blocks.log, *(rule.tail_variables for rule in model.delta_rules))
     weights = iter(eq_table(gamma))
     tiles: list[Felt] = []
-    for layer in oracle.layers:
-        used: list[Felt] = []
-        for column in layer:
+    for layer, rows in zip(oracle.layers, oracle.rows_by_layer, strict=True):
+        used = [ZERO] * (layer.first_cell >> e)
+        for column in layer.columns:
             weight = next(weights)
             used += [weight * tile_weight for tile_weight in eq_table(r[e : column.variables])]
-        tiles += used + [ZERO] * ((oracle.rows_per_layer << (model.row_log - e)) - len(used))
+        tiles += used + [ZERO] * ((rows << (model.row_log - e)) - len(used))
     return tiles, r[:e], extension(values, gamma)

@@ -16,6 +16,7 @@ from ..primitives.integers import lg
 from ..tables import lookup
 from .boundary import Received
 from .latents import claim_latents
+from .output_gate import gate_output
 from .projection_norm import WHOLE, normalise_projection
 from .rotation import rotate
 from .softmax import Form, Softmax, attention_masks, page_masks
@@ -46,7 +47,7 @@ class Attention:
         eta = circuit.model.key_sets.log
         key_blocks = range(self.rows.blocks_met(own_blocks.start, layer.window).start, own_blocks.stop)
 
-        norms = {t: claim_input(circuit, received[t].norm) for t in key_blocks}
+        norms = layer_norms = {t: claim_input(circuit, received[t].norm) for t in key_blocks}
         if latents := layer.features.latents:
             norms = claim_latents(circuit, latents, self.weights.blocks["latent"], norms)
         queries = {t: project(circuit, norms[t], self.weights.blocks["q"], layer.q_biases) for t in own_blocks}
@@ -68,7 +69,7 @@ class Attention:
         def attend_block(t: int) -> SplitInput:
             met = [(own[block], mask) for block, mask in attention_masks(self.rows, t, layer.window, eta).items()]
             met += [(inherited[j], mask) for j, mask in page_masks(self.rows, t, layer.window, eta).items()]
-            return self._mix(self._attention_weights(q[t], met), [block for block, _ in met])
+            return self._mix(self._attention_weights(q[t], met), [block for block, _ in met], layer_norms[t])
 
         return {t: attend_block(t) for t in own_blocks}
 
@@ -155,11 +156,12 @@ class Attention:
         over.in_range(whole - 32 * total, 5)
         return total
 
-    def _mix(self, attention_weights: list[list[Column | Sent]], met: list[KeyBlock]) -> SplitInput:
+    def _mix(self, attention_weights: list[list[Column | Sent]], met: list[KeyBlock], norm: Sent) -> SplitInput:
+        """Only an output gate reads the layer's norm."""
         circuit = self.circuit
         model = circuit.model
         fraction_bits = self.layer.features.mix_fraction_bits
-        a = self.layer.o.limb_bits
+        a = 8 if self.layer.features.output_gate else self.layer.o.limb_bits
         over = circuit.over(circuit.tau + model.v_blocks.log)
 
         claims = [[p if isinstance(p, Sent) else claim_input(circuit, [p]) for p in head_set] for head_set in attention_weights]
@@ -178,4 +180,7 @@ class Attention:
                 over.rounds_to(total, low + (high << a), 15 - fraction_bits)
                 lows.append(low)
                 highs.append(high)
+        if self.layer.features.output_gate:
+            mix = [low + (high << a) for low, high in zip(lows, highs, strict=True)]
+            return gate_output(circuit, self.layer, self.weights, norm, mix, signed(16 + fraction_bits))
         return SplitInput(claim_input(circuit, lows), claim_input(circuit, highs))

@@ -3,7 +3,7 @@
 from ..constraints.circuit import Circuit, Scope
 from ..constraints.expression import Column, Expression, Sent
 from ..constraints.interval import Interval, exactly, signed, spanning, unsigned
-from ..inputs.model import Layer
+from ..inputs.model import Layer, StreamProjection
 from ..outcomes import require
 from ..primitives.field import P
 from ..tables import lookup
@@ -27,10 +27,12 @@ def feed_forward(circuit: Circuit, layer: Layer, weights: LayerWeights, norm: Se
     return SplitInput(claim_input(circuit, [low for low, _ in limbs]), claim_input(circuit, [high for _, high in limbs]))
 
 
-def round_product(over: Scope, layer: Layer, product: Expression, interval: Interval) -> tuple[Column, Column]:
-    """Rounds s bits off a gated product that lies in `interval`, and returns the low and the high limb."""
+def round_product(
+    over: Scope, layer: Layer, product: Expression, interval: Interval, *, into: StreamProjection | None = None
+) -> tuple[Column, Column]:
+    """Rounds s bits off a gated product that lies in `interval`, and returns its limbs as the input of `into`, or down."""
     s = layer.gated_shift
-    a = layer.down.limb_bits
+    a = (into or layer.down).limb_bits
     remainder = interval + exactly(1 << (s - 1)) - (signed(31 - s) << s)
     require(remainder.magnitude + (1 << s) - 1 < P, "a gated product can wrap around (W3)")
     low = over.column(unsigned(a))

@@ -1,6 +1,7 @@
 """One pass of a layer or slice. Maps go by token block, and each finishes its step for all blocks."""
 
 from ..constraints.circuit import Circuit
+from ..delta_rule.mixer import mix_tokens
 from ..experts.slots import Mixture
 from ..inputs.rows import Rows
 from ..inputs.segments import Segment
@@ -30,7 +31,10 @@ def add_layer(circuit: Circuit, rows: Rows, segment: Segment) -> None:
         send(circuit, t, x, model.epsilon_before(following), received[t].norm if shares_norm else None)
 
     def add_attention() -> dict[int, Limbs]:
-        mixes = Attention(circuit, rows, layer, weights).attend(received, own)
+        if rule := layer.features.delta_rule:
+            mixes = mix_tokens(circuit, rows, layer, rule, weights, received)
+        else:
+            mixes = Attention(circuit, rows, layer, weights).attend(received, own)
         o = Branch(circuit, layer, weights, "o")
         return {t: o.add_to(incoming(t), mixes[t]) for t in own}
 

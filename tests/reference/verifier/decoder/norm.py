@@ -4,8 +4,10 @@ from collections import defaultdict
 from dataclasses import dataclass
 from itertools import combinations_with_replacement
 
+import numpy as np
+
 from ..constraints.circuit import Circuit, Scope
-from ..constraints.expression import Column, Expression, add_up, expression
+from ..constraints.expression import Column, Expression, Public, add_up, expression
 from ..constraints.interval import Interval, signed, unsigned
 from ..constraints.items import KAPPA, RHO, Equal
 from ..outcomes import require
@@ -14,6 +16,9 @@ from ..primitives.integers import lg
 from ..tables import lookup
 from .stream import Limbs, join
 
+# One for all vectors, or one for each head.
+Epsilon = int | list[int]
+
 
 @dataclass(frozen=True)
 class Normalised:
@@ -21,7 +26,9 @@ class Normalised:
     fractions: list[Column]
 
 
-def normalise(circuit: Circuit, x: Limbs, epsilon: int, *, head_variables: int = 0, keep_fraction: bool = False) -> Normalised:
+def normalise(
+    circuit: Circuit, x: Limbs, epsilon: Epsilon, *, head_variables: int = 0, keep_fraction: bool = False
+) -> Normalised:
     """Normalises the channels of each token, or of each (token, head)."""
     per_vector = circuit.over(circuit.tau + head_variables)
     digits = sum_of_squares(per_vector, x, epsilon)
@@ -46,7 +53,7 @@ def normalise(circuit: Circuit, x: Limbs, epsilon: int, *, head_variables: int =
     return result
 
 
-def sum_of_squares(over: Scope, x: Limbs, epsilon: int) -> list[Column]:
+def sum_of_squares(over: Scope, x: Limbs, epsilon: Epsilon) -> list[Column]:
     """Returns the 32 base-4 digits of the sum of squares plus epsilon. The sum exceeds p, so it is added up in words."""
     circuit = over.circuit
     block_variables = x.limb(1)[0].variables
@@ -77,9 +84,15 @@ def sum_of_squares(over: Scope, x: Limbs, epsilon: int) -> list[Column]:
     carry_in = expression(0)
     for k, word in enumerate(words):
         carry_out = over.column(signed(11)) if k < 3 else expression(0)
-        over.zero(base_four(digits[8 * k : 8 * k + 8]) + 2**16 * carry_out - word - carry_in - (epsilon >> (16 * k)) % 2**16)
+        over.zero(base_four(digits[8 * k : 8 * k + 8]) + 2**16 * carry_out - word - carry_in - word_of(over, epsilon, k))
         carry_in = carry_out
     return digits
+
+
+def word_of(over: Scope, epsilon: Epsilon, k: int) -> Public | int:
+    if isinstance(epsilon, int):
+        return (epsilon >> (16 * k)) % 2**16
+    return Public(np.array([(value >> (16 * k)) % 2**16 for value in epsilon]), over.circuit.tau, lg(len(epsilon)))
 
 
 def least_shift(over: Scope, digits: list[Column]) -> dict[int, Column]:

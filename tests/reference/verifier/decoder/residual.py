@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from ..constraints.circuit import Circuit
+from ..constraints.circuit import Circuit, Scope
 from ..constraints.expression import Column, Expression, expression
 from ..constraints.interval import Interval, exactly, signed, spanning, unsigned
 from ..inputs.model import Layer
@@ -44,18 +44,19 @@ def add(circuit: Circuit, x: Stream, branch: list[Split], a: int, t: int) -> Lim
     """Drops a and then t bits from the branch, and adds it to the stream, which wraps around."""
     bits = circuit.model.stream_bits
     over = circuit.over(circuit.tau + circuit.model.stream_blocks.log)
-    blocks = []
-    for before, addend in zip(x.blocks, branch, strict=True):
-        y = dict(enumerate(over.columns(3)))
-        wrap, top = over.columns(2)
-        over.lookup(lookup.two_bytes(), y[0], y[1])
-        over.lookup(lookup.wrap(bits, t), wrap, y[2])
-        circuit.declare(lookup.carry(a))
-        carry = ((join(y) - before) << t) + wrap - addend.high - (1 << t) // 2
-        over.in_range(carry - 2**16 * top, 16)
-        over.lookup(lookup.carry(a), addend.low + (1 << (a - 1)) - (carry << a), top)
-        blocks.append(y)
-    return Limbs(blocks, bits)
+    return Limbs([add_block(over, before, addend, bits, a, t) for before, addend in zip(x.blocks, branch, strict=True)], bits)
+
+
+def add_block(over: Scope, before: Expression, addend: Split, bits: int, a: int, t: int) -> dict[int, Column]:
+    y = dict(enumerate(over.columns(3)))
+    wrap, top = over.columns(2)
+    over.lookup(lookup.two_bytes(), y[0], y[1])
+    over.lookup(lookup.wrap(bits, t), wrap, y[2])
+    over.circuit.declare(lookup.carry(a))
+    carry = ((join(y) - before) << t) + wrap - addend.high - (1 << t) // 2
+    over.in_range(carry - 2**16 * top, 16)
+    over.lookup(lookup.carry(a), addend.low + (1 << (a - 1)) - (carry << a), top)
+    return y
 
 
 class Branch:

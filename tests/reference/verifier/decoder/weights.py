@@ -9,7 +9,8 @@ from ..constraints.circuit import Circuit
 from ..constraints.expression import Column, Expression, Public, Sent, Total
 from ..constraints.interval import Interval
 from ..constraints.items import KAPPA, RHO, Equal, Matrix, Select
-from ..inputs.model import Blocks, Layer, odd_blocks
+from ..inputs.delta_rule import DeltaRule
+from ..inputs.model import Blocks, Layer, attention_blocks, odd_blocks
 from ..primitives.integers import Array, lg
 from ..tables import lookup
 
@@ -38,9 +39,25 @@ class SplitInput:
     high: Sent | Routed
 
 
+def delta_weights(circuit: Circuit, rule: DeltaRule) -> LayerWeights:
+    """The slice has no other matrices, so its output matrix goes by the name of attention's."""
+    model = circuit.model
+    gates = Blocks(2 * rule.value_sets, max(rule.set_log, model.tile_outputs_log))
+    blocks = {
+        "delta qkv": circuit.matrix_blocks(model.width, Blocks(len(rule.projected), rule.block_log)),
+        "delta gates": circuit.matrix_blocks(model.width, gates),
+        "delta taps": circuit.matrix_blocks(model.padded_inputs(8 * len(rule.projected)), Blocks(1, rule.block_log)),
+        "o": circuit.matrix_blocks(rule.value_width, model.stream_blocks),
+        "output gate": circuit.matrix_blocks(model.width, Blocks(rule.value_sets, rule.block_log)),
+    }
+    return LayerWeights(blocks, {})
+
+
 def layer_weights(circuit: Circuit, layer: Layer) -> LayerWeights:
     model = circuit.model
     features = layer.features
+    if features.delta_rule:
+        return delta_weights(circuit, features.delta_rule)
     experts = features.experts
     latents = features.latents
     inner_blocks = odd_blocks(model.inner_width_of(layer))
@@ -73,6 +90,8 @@ def layer_weights(circuit: Circuit, layer: Layer) -> LayerWeights:
         blocks["dense down"] = circuit.matrix_blocks(dense.width, model.stream_blocks)
         for name in dense.epsilons:
             gains[name] = circuit.matrix(model.padded_inputs(2 * model.stream_blocks.count), 1 << model.stream_blocks.log)
+    if features.output_gate:
+        blocks["output gate"] = circuit.matrix_blocks(model.width, attention_blocks(model.query_sets, model.value_parts))
     return LayerWeights(blocks, gains)
 
 

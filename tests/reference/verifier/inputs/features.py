@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 
 from ..primitives.integers import Array, lg
+from .delta_rule import DeltaRule, read_delta_rule
 from .reader import Reader
 
 
@@ -79,6 +80,8 @@ class Features:
     qk_norms: dict[str, QkNorm] = field(default_factory=dict)  # for "q" and "k"
     score_cap: SoftCap | None = None
     post_norms: dict[str, PostNorm] = field(default_factory=dict)  # for "o" and "down"
+    delta_rule: DeltaRule | None = None
+    output_gate: bool = False  # tag 26; a delta slice has a gate without it
     has_attention: bool = True
     has_feed_forward: bool = True
     slice_width: int | None = None
@@ -95,6 +98,10 @@ class Features:
     fine_attention: bool = False
     suppressed: tuple[int, ...] = ()
     dense_block: DenseBlock | None = None
+
+    @property
+    def has_state(self) -> bool:
+        return self.has_attention or self.delta_rule is not None
 
 
 def read_features(reader: Reader) -> Features:
@@ -171,6 +178,12 @@ def read_feature(reader: Reader, tag: int, features: Features) -> None:
             features.suppressed = tuple(read_nonempty_list(reader, "suppressed tokens").tolist())
         case 23:
             features.dense_block = read_dense_block(reader)
+        case 25:
+            reader.require(features.has_attention and features.has_feed_forward, "a layer is two kinds of slice")
+            features.has_attention = features.has_feed_forward = False
+            features.delta_rule = read_delta_rule(reader)
+        case 26:
+            features.output_gate = True
         case _:
             raise reader.error(f"feature {tag} is unknown, or lacks its experts")
 

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from ..primitives.integers import Array, ceil_div, lg
+from .delta_rule import DeltaRule
 from .features import Features
 
 
@@ -123,6 +124,14 @@ class Model:
     @property
     def logits(self) -> int:  # V'
         return self.logit_blocks.count << self.logit_blocks.log
+
+    @property
+    def delta_rules(self) -> list[DeltaRule]:
+        return [layer.features.delta_rule for layer in self.layers if layer.features.delta_rule]
+
+    @property
+    def is_hybrid(self) -> bool:
+        return bool(self.delta_rules)
 
     def padded_inputs(self, inputs: int) -> int:
         return ceil_div(inputs, 1 << self.tile_inputs_log) << self.tile_inputs_log

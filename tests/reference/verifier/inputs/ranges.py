@@ -2,6 +2,7 @@
 
 from ..outcomes import require
 from ..primitives.integers import Array, lg
+from .delta_rule import DeltaRule
 from .features import DenseBlock, Experts, Latents, SigmoidRouting
 from .model import Layer, Model, odd_blocks
 from .registration import Registration
@@ -66,8 +67,15 @@ def check_layer(model: Model, layer: Layer) -> None:
         check_biases(projection.biases, model.width)
         within("limb bits", projection.limb_bits, 5, 12)
         within("branch shift", projection.shift, 0, 28 - model.stream_bits)
-    require(layer.o.limb_bits == 8 or layer.features.mix_fraction_bits > 0, "a mix without a fraction is split into bytes")
+    require(
+        layer.o.limb_bits == 8 or not layer.features.tags.isdisjoint({17, 25, 26}), "a mix without a fraction is split into bytes"
+    )
     check_vector("activation", layer.activation, 2**16, 2**20 - 1)
+    require(layer.gated_shift > 0 or layer.features.tags.isdisjoint({25, 26}), "an output gate has no gated shift")
+    require(not layer.features.output_gate or 10 in layer.features.tags, "an output gate is not in an attention slice")
+    if layer.features.delta_rule:
+        require(layer.features.tags <= {1, 16, 22, 25}, "a delta slice has features of other layers")
+        check_delta_rule(model, layer.features.delta_rule)
 
 
 def check_suppressed(model: Model) -> None:
@@ -95,7 +103,7 @@ def check_features(model: Model, index: int) -> None:
         check_inner_width(model, features.slice_width)
         require(features.tags.isdisjoint({2, 3, 4, 12, 13, 17, 18, 19, 21}), "a feed-forward slice has features of attention")
     if features.shares_norm:
-        require(index > 0 and not model.layers[index - 1].features.has_attention, "only feed-forward slices share a norm")
+        require(index > 0 and 11 in model.layers[index - 1].features.tags, "only feed-forward slices share a norm")
     if features.sinks is not None:
         check_vector("sinks", features.sinks, model.heads, 2**15)
     if features.v_biases is not None:
@@ -165,6 +173,23 @@ def check_sigmoid_routing(experts: Experts, routing: SigmoidRouting) -> None:
     require(experts.slots <= routing.active_groups * members, "the active groups have too few experts")
     check_vector("biases of sigmoids", routing.biases, experts.count, 7 * 2**17)
     require(int(routing.biases.min()) >= 0, "a bias of a sigmoid is negative")
+
+
+def check_delta_rule(model: Model, rule: DeltaRule) -> None:
+    within("key heads of a delta slice", rule.key_heads, 1, 1024)
+    within("value heads of a delta slice", len(rule.value_heads), 1, 1024)
+    require(len(rule.value_heads) % rule.key_heads == 0, "the key heads of a delta slice do not divide its value heads")
+    require(rule.head_width in (8, 16, 32, 64, 128), "a delta slice has an unsupported head width")
+    for name, scale in rule.scales.items():
+        within(f"shift of delta {name}", scale.shift, 1, 14)
+        within(f"fraction of delta {name}", scale.fraction, 4, 10 if name == "gates" else 18)
+    for head in rule.value_heads:
+        within("magnitude of a decay's bias", abs(head.bias), 0, 2**29 - 1)
+        within("offset of a decay", head.offset, 0, 2**15 - 1)
+        within("gain of a head", head.gain, 1, 1023)
+    within("projected blocks", len(rule.projected), 1, 192)
+    check_whole_tiles(1 << rule.block_log, model.tile_outputs_log)
+    check_whole_tiles(rule.value_width, model.tile_inputs_log)
 
 
 def check_whole_tiles(channels: int, tile_log: int) -> None:

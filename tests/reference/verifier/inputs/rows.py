@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from ..continued.link import Link, Role
+from ..continued.slots import LinkSlots
 from ..decoding.bounds import bounds
 from ..padded.statement import Padding
 from ..primitives.integers import ceil_div, lg
@@ -62,6 +63,7 @@ class Rows:
     inherited: int  # the rows of the text before these: n in a link, else 0
     indexed: bool = False  # whether the link is indexed, which overrides `lean`
     padded: bool = False  # whether the head's shape must not depend on the lengths and the masks
+    slots: LinkSlots | None = None  # of a hybrid's link
 
     @property
     def tau(self) -> int:
@@ -120,7 +122,7 @@ def lay_out_rows(
     blocks = in_blocks(rows, Row(None, 0, rows[-1].start), min(block_log(len(rows)), 9))
     tau = lg(len(blocks[0]))
     sigma = max(2, lg(len(rows) - ((len(blocks) - 1) << tau)))
-    short = format_4 and not link and sigma < tau and sigma <= 6 and len(rows) <= 4096
+    short = format_4 and not link and not model.is_hybrid and sigma < tau and sigma <= 6 and len(rows) <= 4096
     g = max((layer.score_shift for layer in model.layers), default=0)
     padded = len(blocks) << tau
     lean = format_4 and n + padded <= 4096 and model.heads * padded * (padded + 2 * n) >= 1 << max(19, g + 10)

@@ -79,6 +79,9 @@ def longest_span(model: Model, rows: int, inherited: int) -> int:
         values += paged * (rows * model.heads + model.key_heads * model.head_width // 4)
         weights = model.width * (4 * attention_width + 3 * stored_width) + latents * (model.width + 3 * attention_width)
         weights += 1 << model.row_log
+        if rule := layer.features.delta_rule:
+            values += 4 * rows * rule.value_width
+            weights += 5 * model.width * rule.value_width
         longest = min(longest, 2**21 // values, 2**27 // weights, 2**20 // (weights >> model.tile_log))
     return max(longest, 1)
 

@@ -12,6 +12,7 @@ def check_statement(model: Model, sequences: list[Sequence]) -> None:
     require(len(sequences) > 0, "the statement has no sequence")
     rows = sum(len(sequence.prompt + sequence.completion) - 1 for sequence in sequences)
     require(rows <= (16_384 if model.head_width <= 1024 else 4096), "the statement has too many tokens")
+    require(not model.is_hybrid or (rows <= 4096 and len(sequences) <= 64), "the statement is too large for a hybrid")
     require(sum(len(sequence.completion) for sequence in sequences) <= 4096, "the completions have too many tokens")
     for sequence in sequences:
         tokens = sequence.prompt + sequence.completion

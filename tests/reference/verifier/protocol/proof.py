@@ -7,6 +7,7 @@ from ..constraints.expression import Column
 from ..constraints.layout import Layout
 from ..continued.checkpoint import Checkpoint
 from ..continued.link import Link
+from ..continued.slots import link_slots
 from ..continued.state import StateOracle, StateTree, state_oracles
 from ..decoder.build import build_circuit
 from ..indexed_scores.proof import Histogram, read_histogram
@@ -111,6 +112,8 @@ def read_groups(reader: Reader, registration: Registration, header: Header, pare
     model = registration.model
     rows = lay_out_rows(model, header.sequences, format_4=registration.several_groups, link=header.link, padding=header.padding)
     rows = replace(rows, indexed=is_indexed_link(model, rows, stretched=registration.stretched))
+    if header.link and model.is_hybrid:
+        rows = replace(rows, slots=link_slots(header.link, parent))
     groups = divide(registration, rows)
     boundaries = sum(len(group) for group in groups) - 1
     require(len(header.value_roots) == len(groups), "the number of value roots is wrong")

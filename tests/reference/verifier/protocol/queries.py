@@ -58,7 +58,7 @@ def open_joint_trees(group: GroupProof, positions: list[int], depth: int) -> lis
         else:
             symbols.append(open_next("weights", group.weight_root, span.circuit.weight_rows_by_segment))
         symbols.append(open_next("values", group.value_root, [span.layout.value_rows]))
-        symbols += [open_next(s.tree.name, s.tree.root, [s.rows_per_layer] * len(s.layers)) for s in span.states]
+        symbols += [open_next(s.tree.name, s.tree.root, s.rows_by_layer) for s in span.states]
         if histogram := span.histogram:
             # Each has a tree of its own.
             symbols.append(open_next(f"histogram of segment {span.segments[0].index}", histogram.root, [histogram.rows]))

@@ -1,0 +1,1 @@
+"""The circuit of a delta slice, with the slots of a link: docs/specification/delta-rule.md."""
