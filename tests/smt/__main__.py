@@ -1,7 +1,7 @@
 """Proves with z3 that every gadget of the exported circuits has at most one witness: python3 tests/smt CIRCUITS.jsonl.
 
 It also shows that lean layers, short blocks, the layers of links and indexed scores admit the values of those circuits, and that
-the sums of fine attention do not wrap.
+the sums of fine attention and of the delta rule do not wrap.
 
 Exits with 1 if a gadget has two witnesses or exceeds its bound, the solver gives no answer, a column belongs to no gadget, a
 variant differs from its original, or a control passes.
@@ -18,6 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import circuits
+import delta_gadgets
+import delta_sums
 import fine
 import gadgets
 import indexed
@@ -25,7 +27,7 @@ import lean
 import links
 import short_block
 import z3
-from circuits import Circuit, Equation, IndexedLayer, Interval, Link, Variant
+from circuits import Circuit, Equation, HybridSlice, IndexedLayer, Interval, Link, Variant
 from gadgets import Gadget
 from query import Query, UnsupportedError, Witness
 from variants import MismatchError
@@ -40,6 +42,8 @@ TOO_SHORT = "too short"
 LINK = "link"
 FALSE_LINK = "false link"
 INDEXED = "indexed"
+DELTA_CHUNK = "chunk of the delta rule"
+DELTA_BOUNDS = "bounds of the delta rule"
 FINE = "with fine attention"
 COMPARISONS = {LEAN: lean.check, SHORT: short_block.check, TOO_SHORT: short_block.check}
 
@@ -94,6 +98,24 @@ def instances(circuit: Circuit, cells: set[int], fixed_columns: set[int]) -> lis
     return [found[first] for first in sorted(found)]
 
 
+def inductive_instances(circuit: Circuit, cells: set[int], fixed_columns: set[int]) -> list[Instance]:
+    """Gives each equation to the last row of the cells that it reads. Earlier rows are then inputs."""
+    found = {row: Instance(circuit, [], []) for row in sorted({circuit.variables[cell].row for cell in cells})}
+    for cell in sorted(cells):
+        found[circuit.variables[cell].row].cells.append(cell)
+    own_columns = frozenset[int]().union(*(circuit.variables[cell].reads for cell in cells))
+    # A sum may read the gadget's own columns. A cell of these beyond the exported rows is no input.
+    readable = cells | {
+        v
+        for v, variable in enumerate(circuit.variables)
+        if variable.reads - (own_columns if variable.column is None else set()) <= fixed_columns
+    }
+    for equation in circuit.equations:
+        if (own := equation.variables & cells) and equation.variables <= readable:
+            found[max(circuit.variables[cell].row for cell in own)].equations.append(equation)
+    return list(found.values())
+
+
 class Checker:
     """Collects the results of all circuits. Equal queries are solved once."""
 
@@ -130,7 +152,7 @@ class Checker:
     def check_instance(self, gadget: Gadget, instance: Instance, outputs: list[int]) -> None:
         if gadget.constrained_inputs:
             instance = instance.with_input_constraints()
-        query = Query(gadget.bounded_inputs)
+        query = Query(gadget.bounded_inputs, needs_zeros=gadget.needs_zeros)
         first = instance.add_witness(query)
         # Contradictory equations would have no second witness either.
         if self.solve(query) != "sat":
@@ -148,12 +170,12 @@ class Checker:
         else:
             self.failures.append(f"{gadget.name}: the bound {bound} was not proved for {instance}")
 
-    def check_circuit(self, circuit: Circuit) -> None:
+    def check_circuit(self, circuit: Circuit, listed: list[Gadget]) -> None:
         fixed = set(circuit.inputs)
         # Multiplicities only count lookups. No equation reads them.
         covered = fixed | set(circuit.multiplicities)
         read = set[int]().union(*(equation.variables for equation in circuit.equations))
-        for gadget in gadgets_of(circuit):
+        for gadget in listed:
             columns = matching(circuit, gadget.columns) - fixed
             scratch = matching(circuit, gadget.scratch)
             padded = matching(circuit, gadget.padded)
@@ -163,7 +185,9 @@ class Checker:
             cells = {
                 v for v, cell in enumerate(circuit.variables) if cell.column in own and (v in read or cell.column not in padded)
             }
-            for instance in instances(circuit, cells, fixed):
+            if gadget.rows:
+                cells = {v for v in cells if circuit.variables[v].row < gadget.rows}
+            for instance in (inductive_instances if gadget.inductive else instances)(circuit, cells, fixed):
                 try:
                     self.check_instance(gadget, instance, [v for v in instance.cells if circuit.variables[v].column in columns])
                 except UnsupportedError as error:
@@ -226,13 +250,29 @@ class Checker:
         except MismatchError as error:
             self.failures.append(f"{INDEXED}: {error}, for {layer.changed}")
 
+    def check_hybrid(self, item: HybridSlice) -> None:
+        try:
+            if item.is_multiplied_out:
+                self.variants[DELTA_CHUNK] += 1
+                delta_sums.check_chunk(item.circuit)
+                return
+            if item.has_parent:
+                self.variants[DELTA_BOUNDS] += 1
+                delta_sums.check_bounds(item.circuit)
+        except MismatchError as error:
+            self.failures.append(f"delta rule: {error}, for {item.circuit}")
+            return
+        for circuit in filter(None, (item.circuit, item.control)):
+            delta_gadgets.prepare(circuit, has_parent=item.has_parent)
+            self.check_circuit(circuit, delta_gadgets.gadgets_of(circuit))
+
     def check_fine_sums(self, circuit: Circuit) -> None:
         try:
             fine.check(circuit)
         except MismatchError as error:
             self.failures.append(f"fine attention: {error}, for {circuit}")
 
-    def check(self, exported: Iterable[Circuit | Variant | Link | IndexedLayer]) -> None:
+    def check(self, exported: Iterable[Circuit | Variant | Link | IndexedLayer | HybridSlice]) -> None:
         for item in exported:
             if isinstance(item, Variant):
                 self.check_variant(item)
@@ -240,19 +280,21 @@ class Checker:
                 self.check_link(item)
             elif isinstance(item, IndexedLayer):
                 self.check_indexed(item)
+            elif isinstance(item, HybridSlice):
+                self.check_hybrid(item)
             else:
-                self.check_circuit(item)
+                self.check_circuit(item, gadgets_of(item))
             if len(self.failures) >= MAX_FAILURES:
                 return
         self.check_stated_tokens()
-        listed = gadgets.EMBEDDING + gadgets.LAYER + gadgets.HEAD + gadgets.HEAD_WITH_HIDDEN_TEXT
+        listed = gadgets.EMBEDDING + gadgets.LAYER + gadgets.HEAD + gadgets.HEAD_WITH_HIDDEN_TEXT + delta_gadgets.delta_slice([""])
         self.failures += [f"{name}: nothing was proved" for name in sorted({g.name for g in listed} - self.proved.keys())]
-        changes = [*COMPARISONS, LINK, FALSE_LINK, *(f"{change} {FINE}" for change in (LEAN, SHORT, LINK))]
+        changes = [*COMPARISONS, LINK, FALSE_LINK, DELTA_CHUNK, DELTA_BOUNDS, *(f"{change} {FINE}" for change in (LEAN, SHORT, LINK))]
         self.failures += [f"no variant is {change}" for change in changes if change not in self.variants]
         if self.indexed_shifts != set(itertools.product(indexed.SHIFTS, (False, True))):
             self.failures.append(f"{INDEXED}: the proved pairs of a shift and fine attention are {sorted(self.indexed_shifts)}")
-        if self.ambiguous_in_control != gadgets.AMBIGUOUS_IN_CONTROL:
-            expected = sorted(gadgets.AMBIGUOUS_IN_CONTROL)
+        expected = sorted(gadgets.AMBIGUOUS_IN_CONTROL | delta_gadgets.AMBIGUOUS_IN_CONTROL)
+        if sorted(self.ambiguous_in_control) != expected:
             self.failures.append(f"the control has two witnesses in {sorted(self.ambiguous_in_control)}, expected {expected}")
 
 

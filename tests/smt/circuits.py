@@ -1,5 +1,6 @@
 """Reads the tables and circuits that `protocol/examples/export_circuits` prints."""
 
+import copy
 import itertools
 import json
 from collections.abc import Iterable, Iterator
@@ -55,6 +56,10 @@ class TableColumn:
         if self.listed is not None:
             return min(self.listed), max(self.listed)
         return self.offset + sum(w for w in self.weights if w < 0), self.offset + sum(w for w in self.weights if w > 0)
+
+    @cached_property
+    def first_zero(self) -> int:
+        return self.values.index(0) if 0 in self.values else len(self.values)
 
     @cached_property
     def pieces(self) -> list[Piece]:
@@ -149,6 +154,7 @@ class Circuit:
         self.columns: list[str] = exported["columns"]
         self.inputs: list[int] = exported["inputs"]
         self.multiplicities: list[int] = exported["multiplicities"]
+        self.assumed: dict[int, Interval] = {}  # bounds on rows of sums
         self.variables: list[Variable] = []
         for variable in exported["variables"]:
             if "column" in variable:
@@ -238,7 +244,29 @@ class IndexedLayer:
         self.entries: tuple[tuple[int, int], ...] = tuple(zip(*exported["entries"], strict=True))
 
 
-def read(lines: Iterable[str]) -> Iterator[Circuit | Variant | Link | IndexedLayer]:
+class HybridSlice:
+    """A delta slice, or an attention slice with an output gate."""
+
+    def __init__(self, exported: dict[str, Any], tables: list[Table]) -> None:
+        self.circuit = Circuit(exported["circuit"], tables)
+        self.has_parent: bool = exported["has_parent"]
+        self.is_multiplied_out: bool = exported["purpose"] == "Sums"
+        self.control = weakened(exported["circuit"], tables) if exported["purpose"] == "Control" else None
+
+
+def weakened(exported: dict[str, Any], tables: list[Table]) -> Circuit:
+    """Returns a control, whose affine tables have their first rows, and in which a far index need not have the decay 0."""
+    tables = [table if table.listed else copy.copy(table) for table in tables]
+    for table in tables:
+        if not table.listed:
+            table.first_row = 0
+    circuit = Circuit(exported | {"control": True}, tables)
+    far = {v for v, variable in enumerate(circuit.variables) if variable.name.endswith(".far")}
+    circuit.equations = [equation for equation in circuit.equations if equation.table or far.isdisjoint(equation.variables)]
+    return circuit
+
+
+def read(lines: Iterable[str]) -> Iterator[Circuit | Variant | Link | IndexedLayer | HybridSlice]:
     tables: list[Table] = []
     for line in lines:
         exported = json.loads(line)
@@ -250,5 +278,7 @@ def read(lines: Iterable[str]) -> Iterator[Circuit | Variant | Link | IndexedLay
             yield Link(exported["link"], tables)
         elif "indexed" in exported:
             yield IndexedLayer(exported["indexed"], tables)
+        elif "hybrid" in exported:
+            yield HybridSlice(exported["hybrid"], tables)
         else:
             yield Circuit(exported["circuit"], tables)

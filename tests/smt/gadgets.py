@@ -27,9 +27,16 @@ class Gadget:
     constrained_inputs: bool = False
     # A bound on the columns that no lookup states. The solver proves it before later gadgets may use it.
     bound: Interval | None = None
+    # Whether an equation fixes only its last row, and may read the earlier ones, also within a sum.
+    inductive: bool = False
+    # Whether the argument needs to know in which rows a table's column is 0.
+    needs_zeros: bool = False
+    # The number of first rows whose equations are exported, if other equations read later ones.
+    rows: int | None = None
 
 
-# The solver sees no products, so it assumes these bounds of attention's sums, and nothing else. Only the gadget "mix" uses them.
+# The solver sees no products, so it assumes these bounds of attention's sums, and one in delta_gadgets.py.
+# Only the gadget "mix" uses them.
 # A mix is sum_j p_j v_j, where the weights p_j are not negative and add up to at most 2^15, and the values v_j have 16 bits.
 ASSUMED_MIX: Interval = (-(2**30), 2**30 - 2**15)
 # With fine attention that sum wraps, and has no bound. It is 32 times the sum over coarse values, plus a rest.
@@ -46,7 +53,12 @@ NEXT_TOKEN = Gadget("next token", r"best\.\d+\.[01]|gap\.\d+\.[01]")
 
 
 def norm(name: str) -> list[Gadget]:
-    row = rf"{name}\.\d+\.row\."
+    """The norms of all token blocks."""
+    return norm_of(rf"{name}\.\d+")
+
+
+def norm_of(name: str) -> list[Gadget]:
+    row = rf"{name}\.row\."
     return [
         Gadget("norm: sums of squares", row + r"s\d\d[lh]"),
         Gadget("norm: digits", row + r"[gc]\d+"),
@@ -57,7 +69,7 @@ def norm(name: str) -> list[Gadget]:
             scratch=row + "(quotient|rest)",
             bounded_inputs=True,
         ),
-        Gadget("norm: output", rf"{name}\.\d+\.\d+\.(u|fraction)"),
+        Gadget("norm: output", rf"{name}\.\d+\.(u|fraction)"),
     ]
 
 
@@ -110,6 +122,9 @@ EXPERTS = [
     Gadget("experts: gated product", r"slot\d+\.inner\.\d+\.[01]", bounded_inputs=True),
 ]
 
+# The carry's range alone would let the total reach the one residue that has two roundings.
+MIX = Gadget("mix", r"mix\.\d+\.[01]", reused=CARRY, bounded_inputs=True)
+
 EMBEDDING = [
     Gadget("hidden token", r"token\.\d+\.(id|hot\.\d+)"),
     Gadget("embedding", r"x\.\d+\.[012]"),
@@ -132,8 +147,7 @@ LAYER = [
     ),
     Gadget("fine attention: coarse values", r"v\.\d+\.coarse"),
     Gadget("fine attention: carry", CARRY),
-    # The carry's range alone would let the total reach the one residue that has two roundings.
-    Gadget("mix", r"mix\.\d+\.[01]", reused=CARRY, bounded_inputs=True),
+    MIX,
     *branch("attn"),
     *norm("ffn_norm"),
     Gadget("projection", r"(gate|up)\.\d+\.y"),

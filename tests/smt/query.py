@@ -85,8 +85,9 @@ def is_multiple(term: Term) -> str:
 class Query:
     """Variables are named in the order of their first use, so equal gadgets give equal texts."""
 
-    def __init__(self, bounded_inputs: bool) -> None:
+    def __init__(self, bounded_inputs: bool, *, needs_zeros: bool = False) -> None:
         self.bounded_inputs = bounded_inputs
+        self.needs_zeros = needs_zeros
         self.lines: list[str] = []
         self.rows: list[Row] = []
         self.shared: dict[object, Term] = {}
@@ -152,6 +153,8 @@ class Query:
             for piece in column.pieces:
                 line = total([constant(piece.value - piece.step * piece.start), index.times(piece.step)])
                 self.require(f"(=> (<= {piece.start} {index.text} {piece.end}) (= {entry.text} {line.text}))")
+            if self.needs_zeros:
+                self.require(f"(=> (< {index.text} {column.first_zero}) (not (= {entry.text} 0)))")
             entries.append(entry)
         row = Row(table, index, entries)
         if table.listed:
@@ -269,6 +272,8 @@ class Witness:
         variable = self.circuit.variables[v]
         if variable.column is not None:
             return self.circuit.intervals.get(v, RESIDUE)
+        if v in self.circuit.assumed:
+            return self.circuit.assumed[v]
         if re.fullmatch(r"mix\.\d+\.coarse", variable.name):
             return ASSUMED_COARSE_MIX
         return ASSUMED_MIX if re.fullmatch(r"mix\.\d+\.sum", variable.name) and v not in self.circuit.coarse_sums else RESIDUE

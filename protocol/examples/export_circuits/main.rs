@@ -1,10 +1,11 @@
 //! Prints the circuits of small int16 decoders as JSON lines, for the SMT check in `tests/smt`,
 //! which tests that each circuit has only one witness per input.
 //!
-//! Each line is a lookup table, a circuit, or a variant, a link or an indexed layer together with
-//! its original. Circuits refer to tables by their order in the output.
+//! Each line is a lookup table, a circuit, a slice of a hybrid, or a variant, a link or an indexed
+//! layer together with its original. Circuits refer to tables by their order in the output.
 
 mod features;
+mod hybrids;
 mod indexed;
 mod links;
 mod models;
@@ -12,6 +13,7 @@ mod tables;
 mod unroll;
 mod variants;
 
+use hybrids::{HybridCase, Purpose};
 use indexed::IndexedCase;
 use links::LinkCase;
 use models::{Case, CircuitVariant};
@@ -42,6 +44,7 @@ fn main() -> Result<()> {
     variants::for_each_variant(&mut |variant| printer.print_variant(variant))?;
     links::for_each_link(&mut |link| printer.print_link(link))?;
     indexed::for_each_layer(&mut |layer| printer.print_indexed(layer))?;
+    hybrids::for_each_slice(&mut |slice| printer.print_hybrid(slice))?;
     Ok(printer.out.flush()?)
 }
 
@@ -142,6 +145,32 @@ impl<W: Write> Printer<W> {
             self.out,
             r#"{{"indexed":{{{}}}}}"#,
             fields.join(",")
+        )?)
+    }
+
+    fn print_hybrid(&mut self, slice: HybridCase) -> Result<()> {
+        let block_log = slice.circuit.token_log;
+        let dropped = vec![DroppedVariables::default(); slice.circuit.columns.len()];
+        let detail = match slice.purpose {
+            Purpose::Gadgets | Purpose::Control => Detail::FirstRows,
+            Purpose::Sums => Detail::Exact {
+                rows: TokenRows {
+                    block_log,
+                    count: 1 << block_log,
+                },
+                dropped: &dropped,
+            },
+        };
+        let case = Case {
+            model: slice.model,
+            stated_token: None,
+            circuit: slice.circuit,
+        };
+        let circuit = self.circuit_json(CircuitVariant::OneWitness, &case, detail)?;
+        Ok(writeln!(
+            self.out,
+            r#"{{"hybrid":{{"purpose":"{:?}","has_parent":{},"circuit":{circuit}}}}}"#,
+            slice.purpose, slice.has_parent
         )?)
     }
 
