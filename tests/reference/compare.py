@@ -11,6 +11,7 @@ from comparison.cases import Case, forged_cases, golden_cases, out_of_scope_case
 from comparison.compressed import compressed_cases
 from comparison.continued import continued_cases
 from comparison.damage import damaged_cases
+from comparison.delta_rule import delta_rule_cases
 from comparison.indexed_scores import indexed_cases
 from comparison.inputs import decoding_cases, feature_cases, fine_tag_cases, list_cases, mask_cases
 from comparison.padded import padded_cases
@@ -32,6 +33,7 @@ def all_cases(forgeries: Path | None, seed: int, *, long: bool) -> Iterator[Case
     yield from compressed_cases(seed, long=long)
     yield from continued_cases(seed, long=long)
     yield from indexed_cases(seed, long=long)
+    yield from delta_rule_cases(seed, long=long)
     yield from padded_cases()
     if forgeries:
         yield from forged_cases(forgeries)
