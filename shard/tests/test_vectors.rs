@@ -1,5 +1,7 @@
 //! Proves the specification's test vectors with token lists, masks and experts.
 
+mod hybrid;
+
 use crate::groups::grouped;
 use crate::int16::toys::{input, toys};
 use crate::joint::JointModel;
