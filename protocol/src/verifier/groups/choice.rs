@@ -171,7 +171,10 @@ impl Chooser<'_> {
         let tokens = size::reference_tokens(self.descriptor);
         let max_layers = match groups.count() {
             1 => 1,
-            _ => max_span_layers(self.descriptor, row_log, SpanRows::of_tokens(tokens)),
+            _ => {
+                let rows = SpanRows::of_tokens(self.descriptor, tokens);
+                max_span_layers(self.descriptor, row_log, rows)
+            }
         };
         let group_bytes = |group: &Range<usize>| {
             let spans = divide(group.clone(), self.segments.len(), max_layers).into_iter();

@@ -63,9 +63,7 @@ impl Registration<'_> {
     /// Returns the short last block of a proof of `tokens` tokens, if it has one.
     #[must_use]
     pub fn short_block(&self, tokens: usize) -> Option<ShortBlock> {
-        // A delta slice's chunks need all the variables of a token block.
-        let is_hybrid = || self.descriptor.int16().is_some_and(Int16Model::is_hybrid);
-        ShortBlock::for_tokens(tokens).filter(|_| self.merges_layers() && !is_hybrid())
+        short_block_if_merged(self.descriptor, tokens).filter(|_| self.merges_layers())
     }
 
     /// Like [`Self::layer_form`], also for a link of a continued proof.
@@ -103,7 +101,7 @@ impl Registration<'_> {
     /// Returns the layout of a proof of `tokens` tokens. It builds no circuit.
     #[must_use]
     pub fn layout(&self, tokens: usize) -> ProofLayout {
-        self.layout_with(tokens, SpanRows::of_tokens(tokens))
+        self.layout_with(tokens, SpanRows::of_tokens(self.descriptor, tokens))
     }
 
     /// Like [`Self::layout`], also for a link of a continued proof.
@@ -215,13 +213,21 @@ pub(super) struct SpanRows {
 
 impl SpanRows {
     /// Returns the rows of a proof that is not a link.
-    pub fn of_tokens(tokens: usize) -> Self {
+    pub fn of_tokens(descriptor: &Descriptor, tokens: usize) -> Self {
         let padded_rows = TokenBlocks::blocks(tokens).rows();
         Self {
-            own: ShortBlock::for_tokens(tokens).map_or(padded_rows, ShortBlock::proved_rows),
+            own: short_block_if_merged(descriptor, tokens)
+                .map_or(padded_rows, ShortBlock::proved_rows),
             inherited: 0,
         }
     }
+}
+
+/// Returns the short block that this many tokens have under a registration that merges layers.
+fn short_block_if_merged(descriptor: &Descriptor, tokens: usize) -> Option<ShortBlock> {
+    // A delta slice's chunks need all the variables of a token block.
+    ShortBlock::for_tokens(tokens)
+        .filter(|_| !descriptor.int16().is_some_and(Int16Model::is_hybrid))
 }
 
 /// Returns the most layers that a span with these rows may have. A text with passes has far too many
