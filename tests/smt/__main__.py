@@ -287,9 +287,18 @@ class Checker:
             if len(self.failures) >= MAX_FAILURES:
                 return
         self.check_stated_tokens()
-        listed = gadgets.EMBEDDING + gadgets.LAYER + gadgets.HEAD + gadgets.HEAD_WITH_HIDDEN_TEXT + delta_gadgets.delta_slice([""])
+        listed = (
+            gadgets.EMBEDDING + gadgets.LAYER + gadgets.HEAD + gadgets.HEAD_WITH_HIDDEN_TEXT + delta_gadgets.delta_slice([""])
+        )
         self.failures += [f"{name}: nothing was proved" for name in sorted({g.name for g in listed} - self.proved.keys())]
-        changes = [*COMPARISONS, LINK, FALSE_LINK, DELTA_CHUNK, DELTA_BOUNDS, *(f"{change} {FINE}" for change in (LEAN, SHORT, LINK))]
+        changes = [
+            *COMPARISONS,
+            LINK,
+            FALSE_LINK,
+            DELTA_CHUNK,
+            DELTA_BOUNDS,
+            *(f"{change} {FINE}" for change in (LEAN, SHORT, LINK)),
+        ]
         self.failures += [f"no variant is {change}" for change in changes if change not in self.variants]
         if self.indexed_shifts != set(itertools.product(indexed.SHIFTS, (False, True))):
             self.failures.append(f"{INDEXED}: the proved pairs of a shift and fine attention are {sorted(self.indexed_shifts)}")

@@ -24,7 +24,7 @@ PAIR_SUM = r"delta\.keys\.\d+\.\d+\.[kq]k\.sum"
 MAX_STRENGTH = 17_180
 
 # A control has every row of the tables with a missing one, and may revive a decay.
-AMBIGUOUS_IN_CONTROL = {"delta: gates", "delta: convolution", "delta: decay", "delta: update"}
+AMBIGUOUS_IN_CONTROL = {"delta: gates", "delta: convolution", "delta: decay", "delta: update", "delta: output"}
 
 OUTPUT_GATE = [
     # Only the activation's lookup bounds the projection.
@@ -78,7 +78,7 @@ def delta_slice(next_states: list[str]) -> list[Gadget]:
         Gadget("delta: pairs", r"delta\.keys\.\d+\.\d+\.[kq]k", bounded_inputs=True),
         *(gadget for block, next_state in enumerate(next_states) for gadget in recurrence(block, next_state)),
         Gadget("delta: tail", r"delta\.out\.\d+\.\d+\.slot", rows=TAIL_ROWS),
-        Gadget("delta: copy", r"delta\.gathered\.\d+\.\d+"),
+        Gadget("delta: copy", r"delta\.gathered\.\d+\.\d+", bounded_inputs=True, bound=(-(2**15), 2**15 - 1)),
         *OUTPUT_GATE,
         *AFTER_THE_GATE,
     ]

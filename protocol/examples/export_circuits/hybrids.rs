@@ -161,7 +161,10 @@ fn check_ranges() -> Result<()> {
         rule(1, 2 * WIDEST_HEAD, 1),
     ];
     let is_admitted = |rule: &DeltaRule| build_layer(VARIANT, &delta_slice(rule.clone())).is_ok();
-    outside.into_iter().find(is_admitted).map_or(Ok(()), |rule| {
-        Err(format!("the verifier admits {rule:?}, which is not exported").into())
-    })
+    outside
+        .into_iter()
+        .find(is_admitted)
+        .map_or(Ok(()), |rule| {
+            Err(format!("the verifier admits {rule:?}, which is not exported").into())
+        })
 }

@@ -4,8 +4,9 @@ use super::{GOLDEN, proof};
 use crate::continued::{register, toy};
 use crate::int16::toys::input;
 use crate::joint::JointModel;
-use obelysk_model::toy::{Int16Toy, delta_rule, hybrid_features, int16_with_features};
+use obelysk_model::toy::{Int16Toy, delta_rule, hybrid, hybrid_features, int16_with_features};
 use obelysk_protocol::circuit::descriptor::HeadOrder;
+use obelysk_protocol::verifier::registration::Registration;
 use std::fs;
 use std::path::Path;
 
@@ -51,6 +52,19 @@ fn the_prover_gives_the_golden_proofs_of_a_hybrid() {
         let golden = fs::read(format!("{GOLDEN}/delta-1/{name}")).unwrap();
         assert!(bytes == golden, "{name}");
     }
+}
+
+#[test]
+fn the_spans_of_a_hybrid_count_the_padding_of_its_last_block() {
+    let shape = Int16Toy {
+        layers: 4,
+        ..toy(0)
+    };
+    let model = register(hybrid(&shape), &[2, 4], 1).registered;
+    // With a short block, 513 tokens would have 516 rows in place of 640, and longer spans.
+    let spans = |tokens| Registration::from(&model).layout(tokens).spans().count();
+    assert_eq!(spans(513), spans(640));
+    assert!(spans(513) > spans(512));
 }
 
 #[test]
