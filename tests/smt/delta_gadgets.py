@@ -16,8 +16,8 @@ CHUNK = 64
 EXPORTED_ROWS = 8
 TAIL_ROWS = 4
 
-# The solver sees no products, so it assumes this bound on the product of two outputs of norms. Only the gadget "delta: pairs" uses
-# it, and every other sum of a delta slice may be any residue. delta_sums.py derives it.
+# The solver sees no products, so it assumes this bound on the product of two outputs of norms. Only the gadget "delta: pairs"
+# uses it, and every other sum of a delta slice may be any residue. delta_sums.py derives it.
 NORM_LENGTH = 32_320
 ASSUMED_PAIR: Interval = (-(NORM_LENGTH**2), NORM_LENGTH**2)
 PAIR_SUM = r"delta\.keys\.\d+\.\d+\.[kq]k\.sum"

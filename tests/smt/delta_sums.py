@@ -1,6 +1,6 @@
 """Checks what the solver takes for granted about the sums of a delta slice (docs/specification/delta-rule.md).
 
-- On a chunk whose products are multiplied out: an update reads only earlier ones, and a pair is the product of two norms' outputs.
+- On a chunk whose products are multiplied out: an update reads only earlier ones, and a pair multiplies two norms' outputs.
 - By arithmetic on the exported tables and ranges: the bound on such a product, and that every input has a witness.
 """
 
