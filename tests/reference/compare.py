@@ -12,6 +12,7 @@ from comparison.compressed import compressed_cases
 from comparison.continued import continued_cases
 from comparison.damage import damaged_cases
 from comparison.delta_rule import delta_rule_cases
+from comparison.hybrid_links import hybrid_link_cases
 from comparison.indexed_scores import indexed_cases
 from comparison.inputs import decoding_cases, feature_cases, fine_tag_cases, list_cases, mask_cases
 from comparison.padded import padded_cases
@@ -34,6 +35,7 @@ def all_cases(forgeries: Path | None, seed: int, *, long: bool) -> Iterator[Case
     yield from continued_cases(seed, long=long)
     yield from indexed_cases(seed, long=long)
     yield from delta_rule_cases(seed, long=long)
+    yield from hybrid_link_cases(seed, long=long)
     yield from padded_cases()
     if forgeries:
         yield from forged_cases(forgeries)
