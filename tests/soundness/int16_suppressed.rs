@@ -164,16 +164,12 @@ fn a_prover_who_writes_a_suppressed_token_is_rejected() {
     }
     true_gaps.recount(HEAD);
 
-    // The mask leaves only one other token, which still has the larger logit.
-    let mask = SequenceLists::masked(vec![TokenMask::from_iter([5, 17])]);
-    let masked = forger(&false_statement(None, mask));
     check_and_export(
         "suppressed",
         &[
             proved("honest", &forger(&honest), "Ok(())"),
             proved("greedy", &greedy, "Lookups"),
             proved("true-gaps", &true_gaps, VIOLATED),
-            proved("masked", &masked, "Lookups"),
         ],
     );
 }
@@ -183,8 +179,20 @@ fn a_suppressed_token_is_no_candidate_has_no_gap_and_cannot_fill_a_mask() {
     let model = &CASE.toy.model;
     let (_, mut lists) = answer(biased(None), &[TokenMask::free()]);
     lists.bounded.as_mut().unwrap().candidates[0] = vec![Candidate::new(17, -LOGIT_TOP as i32)];
-    let refusal = lists::check(int16_of(model), &false_statement(None, lists)).unwrap_err();
+    let mut statement = false_statement(None, lists);
+    statement.ids[PROMPT.len()] = 5;
+    let refusal = lists::check(int16_of(model), &statement).unwrap_err();
     assert!(refusal.to_string().contains("not an allowed token"));
+
+    // Neither a mask nor a list of gaps admits the token to an answer.
+    let served = GivenCompletion::new(PROMPT.to_vec(), vec![5]);
+    let gaps = measure(&model.descriptor, &model.weights, &served).unwrap();
+    let masks = [vec![5, 17], vec![17]].map(|ids| vec![TokenMask::from_iter(ids)]);
+    let all_lists = masks.map(SequenceLists::masked).into_iter();
+    for lists in all_lists.chain([gaps.lists]) {
+        let refusal = lists::check(int16_of(model), &false_statement(None, lists)).unwrap_err();
+        assert!(refusal.to_string().contains("has a suppressed token"));
+    }
 
     let given = GivenCompletion::new(PROMPT.to_vec(), vec![3, 17]);
     let measured = measure(&model.descriptor, &model.weights, &given);

@@ -129,6 +129,20 @@ pub fn check(model: &Int16Model, input: &PublicInput) -> Result<(), ListsError> 
     check_text(model, input.into())
 }
 
+/// Refuses an answer with a suppressed token. Without lists the circuit does that. But a list could
+/// give the token a finite gap, and a mask could allow nothing else.
+fn check_no_suppressed_answer(model: &Int16Model, text: Text<'_>) -> Result<(), ListsError> {
+    let suppressed = model.suppressed_tokens();
+    if suppressed.is_empty() {
+        return Ok(());
+    }
+    let mut served = text.served_rows().into_iter().map(|row| row.target);
+    match served.any(|id| suppressed.binary_search(&id).is_ok()) {
+        true => Err(ListsError::Malformed("an answer has a suppressed token")),
+        false => Ok(()),
+    }
+}
+
 /// Like [`check`], also for a link of a continued proof.
 ///
 /// # Errors
@@ -139,6 +153,7 @@ pub fn check_text(model: &Int16Model, text: Text<'_>) -> Result<(), ListsError> 
         return Ok(());
     }
     logit_fraction(model)?;
+    check_no_suppressed_answer(model, text)?;
     if let Some(padded) = Padded::read(input)? {
         return check_padded(model, text, &padded);
     }
