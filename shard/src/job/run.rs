@@ -31,6 +31,7 @@ use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::aggregate::check_input;
 use obelysk_protocol::verifier::continued::StateTree;
 use obelysk_protocol::verifier::statement::check_text;
+use std::ops::Range;
 use std::sync::LazyLock;
 
 /// The tables from which all circuits are built. They cache the rotary coefficients of the most
@@ -141,6 +142,23 @@ impl<'a> SegmentRun<'a> {
 
     /// Returns whether the backend computes this segment's witness and the input is valid.
     pub fn runs_on<B: Backend>(&self, backend: &B) -> bool {
+        self.suits(backend) && !self.has_output_gate(self.segment)
+    }
+
+    /// Like [`Self::runs_on`], for at least one segment of the span that this one begins.
+    pub fn span_runs_on<B: Backend>(&self, backend: &B, mut span: Range<usize>) -> bool {
+        self.suits(backend) && span.any(|segment| !self.has_output_gate(segment))
+    }
+
+    /// Returns whether a segment is a delta slice or gated attention, which have no witness kernels.
+    pub fn has_output_gate(&self, segment: usize) -> bool {
+        let pass = self.segments().pass(segment);
+        (self.model.descriptor().int16().zip(pass))
+            .is_some_and(|(model, pass)| model.layers[pass.layer].unpack().has_output_gate())
+    }
+
+    /// Returns whether the backend has kernels for such a proof, and the input is valid.
+    fn suits<B: Backend>(&self, backend: &B) -> bool {
         // Only a backend with a multiplier reads the registered weights in the forward pass.
         // Its kernels know no inherited keys.
         backend.multiplier().is_some()

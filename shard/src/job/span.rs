@@ -53,7 +53,8 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
     }
     let first = SegmentRun::new(model, job, span.start, input_state);
     let mut missed = None;
-    if let Some(kernels) = backend.span_kernels().filter(|_| first.runs_on(backend))
+    if let Some(kernels) = backend.span_kernels()
+        && first.span_runs_on(backend, span.clone())
         && let Some(circuits) = model.take_circuits(job.input, &span)
     {
         match compute_on_backend(backend, kernels, model, &first, circuits)? {
@@ -104,19 +105,32 @@ fn compute_on_backend<S: HashSuite, B: Backend>(
     let oracle = (*oracle).as_ref().ok_or(RegisterError::Weights {
         segment: registered.start,
     })?;
-    let layer_backend = kernels.layer_backend();
     let mut layers = Vec::new();
     let mut output_state: Option<Vec<i32>> = None;
     let mut device_state: Option<DeviceState<B>> = None;
     let mut range = 0..0;
     for ((segment, circuit), rows) in span.zip(&circuits).zip(weight_rows(descriptor, registered)) {
         range = range.end..range.end + (rows << row_log);
-        let weights = kernels.layer_weights(oracle.values(), oracle.digits(), range.clone());
         let run = SegmentRun {
             segment,
             input_state: output_state.as_deref().unwrap_or(first.input_state),
             ..*first
         };
+        let layer_backend = if segment == first.segment {
+            kernels.layer_backend()
+        } else {
+            kernels.later_layer_backend()
+        };
+        if run.has_output_gate(segment) {
+            let witness = run.on_cpu(backend, None)?;
+            let memo = &mut WitnessMemo::default();
+            let layer = values::load_witness(&layer_backend, descriptor, witness, memo);
+            layers.push(layer.columns);
+            output_state = layer.output_state;
+            device_state = None;
+            continue;
+        }
+        let weights = kernels.layer_weights(oracle.values(), oracle.digits(), range.clone());
         let with_input = device_state.and_then(|state| layer_backend.receiving(&state));
         let backend = with_input.as_ref().unwrap_or(&layer_backend);
         let SegmentCircuit { whole, short } = circuit;
@@ -155,7 +169,9 @@ pub(crate) fn span_output<S: HashSuite, B: Backend>(
     mut span: Range<usize>,
     input_state: &[i32],
 ) -> Result<SpanOutput<B>, JobError> {
-    if backend.span_kernels().is_some() && job.link.is_none() {
+    let first = SegmentRun::new(model, job, span.start, input_state);
+    let has_kernels = span.clone().any(|segment| !first.has_output_gate(segment));
+    if backend.span_kernels().is_some() && job.link.is_none() && has_kernels {
         // These kernels write the witness in any case. They know no inherited keys.
         let memo = &mut WitnessMemo::default();
         let witness = compute_witness(backend, model, job, span, input_state, memo)?;

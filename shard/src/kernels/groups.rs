@@ -24,6 +24,12 @@ pub trait JointTreeKernels<Buffer> {
 pub trait SpanKernels<K: LayerKernels> {
     /// Returns the backend that computes the layers. It keeps each witness on one device.
     fn layer_backend(&self) -> K;
+    /// Like [`Self::layer_backend`], for a layer after the span's first. It must not read the state
+    /// that the span has [received](LayerKernels::receiving).
+    #[doc(hidden)]
+    fn later_layer_backend(&self) -> K {
+        self.layer_backend()
+    }
     /// Copies a range of a span's weights, with all their `digits`, to that backend.
     fn layer_weights(
         &self,

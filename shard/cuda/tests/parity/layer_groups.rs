@@ -132,7 +132,7 @@ pub fn symbols_of_long_rows<D: Device>(backend: &CudaBackend<D>) {
     }
 }
 
-fn set_code(descriptor: &mut Descriptor, row_log: u8, blowup_log: u8) {
+pub fn set_code(descriptor: &mut Descriptor, row_log: u8, blowup_log: u8) {
     let Descriptor::Language(model) = descriptor else {
         unreachable!("the model is an int16 decoder")
     };
@@ -149,7 +149,7 @@ pub struct GroupedJob {
 }
 
 impl GroupedJob {
-    fn new<S: HashSuite>(model: IntegerModel, input: PublicInput, sizes: &[usize]) -> Self {
+    pub fn new<S: HashSuite>(model: IntegerModel, input: PublicInput, sizes: &[usize]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let groups = Groups::from_sizes(sizes.iter().copied()).unwrap();
         let registered = register_groups::<S, _>(
@@ -221,7 +221,7 @@ impl GroupedJob {
 }
 
 /// Returns the roots and the output of the first group, whose two layers are merged.
-fn commit_merged<B: Backend>(backend: &B, job: &GroupedJob) -> (Vec<[u8; 32]>, Vec<i32>) {
+pub fn commit_merged<B: Backend>(backend: &B, job: &GroupedJob) -> (Vec<[u8; 32]>, Vec<i32>) {
     let layout = ProofLayout::new(&job.registered, &job.input);
     let group = &layout.groups()[0];
     assert_eq!(group.spans(), [0..1, 1..3]);
@@ -307,7 +307,7 @@ fn link_with_indexed_scores_matches_the_cpu() {
 }
 
 /// Returns the continued proof of a job's only sequence.
-fn prove_links<B: Backend>(backend: &B, job: &GroupedJob, links: &[Range<usize>]) -> Vec<u8> {
+pub fn prove_links<B: Backend>(backend: &B, job: &GroupedJob, links: &[Range<usize>]) -> Vec<u8> {
     let (prompt, completion) = job
         .input
         .ids

@@ -26,6 +26,7 @@ mod gathering;
 mod generation;
 mod hashing;
 mod hidden;
+mod hybrid;
 mod indices;
 mod layer_groups;
 mod layers;

@@ -43,6 +43,13 @@ impl<D: Device> SpanKernels<Self> for CudaBackend<D> {
         }
     }
 
+    fn later_layer_backend(&self) -> Self {
+        Self {
+            input_state: None,
+            ..self.layer_backend()
+        }
+    }
+
     fn layer_weights(&self, weights: &Column<D>, digits: usize, range: Range<usize>) -> Column<D> {
         let planes = (0..digits).map(|digit| digit * (weights.len / digits));
         let slices = planes.flat_map(|plane| {

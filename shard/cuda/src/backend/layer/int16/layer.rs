@@ -21,6 +21,10 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     /// Runs the pass and returns the hidden state after it.
     pub(in super::super) fn layer(&mut self, pass: &Pass) -> Option<Cells<D>> {
         let spec = self.input.model.layers[self.input.layer].unpack();
+        // The CPU computes the witness of a delta slice, and that of gated attention.
+        if spec.has_output_gate() {
+            return None;
+        }
         let input = self.input_stream(pass)?;
         let mut own = self.over(&pass.blocks);
         let output = own.apply_layer(&spec, pass, &input)?;

@@ -1,0 +1,76 @@
+//! Tests that a device proves a hybrid with the CPU's bytes. The CPU computes the witness of delta
+//! slices and of gated attention, and the device that of the blocks between them.
+
+use crate::circuits::input_with_lengths;
+use crate::devices::{LINK_NEVER_FAILS, group, host};
+use crate::layer_groups::{GroupedJob, commit_merged, prove_links, set_code};
+use obelysk_cuda::CudaBackend;
+use obelysk_cuda::budget::ModelMemory;
+use obelysk_model::toy::{self, Int16Toy};
+use obelysk_protocol::circuit::{self, exp_tables};
+use obelysk_protocol::field::M31;
+use obelysk_protocol::transcript::Blake2s;
+use obelysk_protocol::verifier::groups::Groups;
+use obelysk_shard::kernels::simd::Simd;
+
+/// Registers the first `layers` slices of a hybrid, with the head in a group of its own.
+fn job(layers: usize, lengths: &[(u32, u32)]) -> GroupedJob {
+    let mut model = toy::hybrid(&Int16Toy {
+        layers,
+        ..Int16Toy::default()
+    });
+    set_code(&mut model.descriptor, 12, 1);
+    let input = input_with_lengths(&model, lengths);
+    GroupedJob::new::<Blake2s>(model, input, &[layers + 1, 1])
+}
+
+#[test]
+fn a_span_takes_its_witness_from_the_cpu_and_from_the_device() {
+    let Some(host) = host() else { return };
+    let job = job(2, &[(3, 2)]);
+    let backend = CudaBackend::new(host);
+    assert!(commit_merged(&backend, &job) == commit_merged(&Simd::default(), &job));
+    let launched = backend.device().launched();
+    assert!(launched.contains("widen_cells") && launched.contains("gate_cells"));
+}
+
+#[test]
+fn the_memory_plan_counts_the_cells_of_a_delta_slice() {
+    let model = toy::hybrid(&Int16Toy::default());
+    let input = input_with_lengths(&model, &[(250, 2)]);
+    let groups = Groups::from_sizes([1, 1, 1, 1]).unwrap();
+    let memory = ModelMemory::for_input(&model.descriptor, &groups, &input).unwrap();
+    let cells = |segment| {
+        let circuit = circuit::build(&model.descriptor, &exp_tables(), &input, segment);
+        circuit.unwrap().stack().1
+    };
+    let [delta, block] = [1, 2].map(|group| memory.groups()[group].min_bytes());
+    assert!(delta >= block + size_of::<M31>() * (cells(1) - cells(2)));
+}
+
+/// The second sequence has a state, and its rows are not in place.
+#[test]
+fn proof_matches_the_cpu() {
+    let Some(host) = host() else { return };
+    job(3, &[(2, 1), (65, 2)]).assert_matches_cpu::<Blake2s, _>(&[CudaBackend::new(host)]);
+}
+
+#[test]
+#[ignore = "long: interprets a second proof with the delta rule's tables"]
+fn proof_that_is_split_over_devices_matches_the_cpu() {
+    let Some(host) = host() else { return };
+    let backends = [group(&host, 3, LINK_NEVER_FAILS)];
+    job(2, &[(2, 1), (65, 2)]).assert_matches_cpu::<Blake2s, _>(&backends);
+}
+
+/// The link's checkpoint has a state at row 64, which relations tie to its rows.
+#[test]
+fn link_matches_the_cpu() {
+    let Some(host) = host() else { return };
+    let job = job(1, &[(74, 2)]);
+    let links = std::slice::from_ref(&(0..75));
+    assert!(
+        prove_links(&CudaBackend::new(host), &job, links)
+            == prove_links(&Simd::default(), &job, links)
+    );
+}
