@@ -167,17 +167,16 @@ extern "C" __global__ void add_and_normalise(const i32* x, u32 stream_shift, con
     else write_normalised<false>(out + first, squares, eps, reciprocals, width, stride, digits);
 }
 
+// Returns an entry of the attention output, without its low `shift` bits.
+__device__ __forceinline__ i32 round_mix(const u32* mix, const u32* low_mix, u64 at, u32 shift) { return coarsen(mix[at] + (low_mix ? low_mix[at] >> FINE_BITS : 0), shift); }
+
 // Rounds the attention output and writes it as the input of `o`. Input k is entry `sources[k]` of
 // the row's `mix_width` sums. `n` is the number of rows times `stride`. Only fine attention has a
 // `low_mix`, whose carry is added.
 extern "C" __global__ void split_mix(const u32* mix, const u32* low_mix, u32 mix_width, const u32* sources, u32 inputs, u32 shift, u32 low_bits, u32 stride, u32 n, unsigned char* digits) {
     u32 i = thread_index(), row = i / stride, k = i % stride;
     if (i >= n) return;
-    i32 rounded = 0;
-    if (k < inputs) {
-        u64 at = (u64)row * mix_width + sources[k];
-        rounded = coarsen(mix[at] + (low_mix ? low_mix[at] >> FINE_BITS : 0), shift);
-    }
+    i32 rounded = k < inputs ? round_mix(mix, low_mix, (u64)row * mix_width + sources[k], shift) : 0;
     put_limbs(digits, stride, row, k, rounded, low_bits);
 }
 

@@ -7,11 +7,12 @@ use super::cost::{EFFICIENCY, MIN_KERNEL_SECONDS};
 use super::range::{BANDWIDTH_SLOWDOWN, PROVING_SLOWDOWN, TimeRange};
 use super::spec::GpuSpec;
 use crate::generation::Slice;
+use crate::generation::delta::DeltaSize;
 use crate::generation::kernels::{
     BLOCK_THREADS, EXPERT_BATCH, MAX_UNTILED_COLUMNS, NARROW_COLUMNS, PAGE_POSITIONS, SQUARE_LIMBS,
     STEP_INPUTS, TILE_COLUMNS, TILE_OUTPUTS, WARP, WARP_OUTPUTS, WIDE_COLUMNS, block_heads,
 };
-use obelysk_protocol::circuit::descriptor::{Experts, Int16Model, LayerParams};
+use obelysk_protocol::circuit::descriptor::{DeltaRule, Experts, Int16Model, LayerParams};
 use std::ops::Range;
 
 /// A product of two int16 values takes four products of bytes.
@@ -63,6 +64,13 @@ const SOFTMAX: Rate = Rate {
     item_latency: 1.5,
     item_cycles: 9.5,
     item_bytes: 8,
+};
+/// `run_delta_rule`, for each entry of the state and each update that one thread reads for a row.
+const RECURRENCE: Rate = Rate {
+    latency: 6000.0,
+    item_latency: 60.0,
+    item_cycles: 14.0,
+    item_bytes: 256,
 };
 /// The cycles of `multiply_narrow`, `multiply_wide` and `multiply_tiled` for one step of a warp.
 const STEP_LATENCIES: [f64; 3] = [640.0, 1100.0, 1500.0];
@@ -193,6 +201,10 @@ pub(super) fn operations(
             pass.attention(layer);
             pass.add_branch(layer);
         }
+        if let Some(rule) = &layer.features.delta_rule {
+            pass.delta_rule(DeltaSize::of(rule, slice));
+            pass.add_branch(layer);
+        }
         if let Some(dense) = layer.dense_block() {
             pass.dense_block(&dense);
         }
@@ -297,6 +309,9 @@ impl Pass<'_> {
         let kv_heads = self.slice.kv_heads(self.model.kv_heads as usize).len();
         let query_width = kv_heads * group * head_dim;
         let channels = query_width + 2 * kv_heads * head_dim;
+        if features.output_gate {
+            self.multiply(Matrix::new(self.width, query_width), rows);
+        }
         if let Some(latents) = features.latents {
             self.multiply(Matrix::new(self.width, latents.width()), rows);
             self.launch(REDUCTION, 3 * rows, latents.parts()[0].len());
@@ -335,6 +350,27 @@ impl Pass<'_> {
         self.push(blocks, mix);
         self.elementwise(rows * query_width);
         self.multiply(Matrix::new(query_width, self.width), 2 * rows);
+    }
+
+    fn delta_rule(&mut self, delta: DeltaSize) {
+        let PassSize {
+            rows, sequences, ..
+        } = self.size;
+        self.multiply(Matrix::new(self.width, delta.value_width()), rows);
+        self.multiply(Matrix::new(self.width, delta.outputs()), rows);
+        self.launch(REDUCTION, rows * delta.all_heads(), delta.dim);
+        // A block takes its rows in turn, and a row follows half a chunk on average.
+        let earlier_rows = DeltaRule::CHUNK / 2;
+        let blocks = sequences * delta.value_heads();
+        let reads = rows.div_ceil(sequences.max(1)) * (delta.dim + earlier_rows);
+        let recurrence = Launch {
+            memory_bytes: sequences * (delta.state_bytes() + earlier_rows * delta.row_bytes()),
+            ..self.work(RECURRENCE, blocks, reads)
+        };
+        self.push(blocks, recurrence);
+        self.launch(REDUCTION, rows * delta.value_heads(), delta.dim);
+        self.elementwise(rows * delta.value_width());
+        self.multiply(Matrix::new(delta.value_width(), self.width), 2 * rows);
     }
 
     fn feed_forward(&mut self, layer: &LayerParams<'_>) {

@@ -344,6 +344,8 @@ fn joint_tree<S: HashSuite, D: Device>(
 pub(super) fn generation<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
     let shape = Int16Toy::default();
     let model = toy::int16_with_features(&shape, &[toy::latent_features(&shape)]);
-    Generator::new(&gpu.generation_gpus(), toy::int16_of(&model), 0..1)?;
+    for model in [model, toy::hybrid(&shape)] {
+        Generator::new(&gpu.generation_gpus(), toy::int16_of(&model), 0..1)?;
+    }
     Ok(())
 }

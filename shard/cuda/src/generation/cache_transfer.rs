@@ -3,6 +3,7 @@
 //! A failed pass can only have damaged the positions of its own rows, which it writes again when it
 //! is repeated. So no sequence needs another prefill.
 
+use super::delta::RecurrentCaches;
 use super::kernels::PAGE_POSITIONS;
 use super::part::Part;
 use super::rank::Rank;
@@ -16,11 +17,16 @@ pub(super) struct SlicedCaches {
     pub ranks: Vec<Rank>,
     /// The number of positions that finished passes have written in each cache.
     pub lengths: BTreeMap<CacheId, usize>,
+    pub recurrent: RecurrentCaches,
 }
 
 impl SlicedCaches {
     /// Moves the caches to `stages` of the same segments, through the host, a page at a time.
     pub fn move_to(mut self, stages: &mut [Part]) -> Result<(), DeviceError> {
+        for stage in &mut *stages {
+            self.recurrent.copy_to_stage(&mut stage.recurrent)?;
+        }
+        drop(self.recurrent);
         let layers: usize = stages.iter().map(|stage| stage.cached_layers.len()).sum();
         self.ranks.retain(|rank| rank.page_bytes > 0);
         for (cache, length) in self.lengths {

@@ -17,7 +17,8 @@ use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::circuit::{Sampling, segment_count};
 use std::sync::Arc;
 
-/// Rows of the prefill: enough for a second page of the KV cache, and for the tiled matrix product.
+/// Rows of the prefill: enough for a second page of the KV cache, a second chunk of the delta rule,
+/// and the tiled matrix product.
 const PROMPT_ROWS: usize = 66;
 /// Rows of the prefill with features: enough for a second batch of one of three experts.
 const FEATURE_PROMPT_ROWS: usize = 3 * EXPERT_BATCH / 2 + 1;
@@ -37,6 +38,8 @@ pub(super) enum Check {
     /// Latents, norms of values and of whole vectors, and sigmoid routing.
     Latents,
     FineAttention,
+    /// The delta rule and the output gate.
+    Hybrid,
     /// The sums of tensor parallelism. A GPU that fails only this check may still run a stage.
     Sums,
     /// Layers in several segments, whose shared norms pass from stage to stage.
@@ -45,12 +48,13 @@ pub(super) enum Check {
 
 impl Check {
     /// The checks whose outcome a GPU remembers.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Plain,
         Self::DenseFeatures,
         Self::Experts,
         Self::Latents,
         Self::FineAttention,
+        Self::Hybrid,
         Self::Sums,
     ];
 
@@ -67,13 +71,14 @@ impl Check {
                     || f.qk_norm.is_some_and(|norm| !norm.per_head)
             }),
             Self::FineAttention => features.any(|f| f.fine_attention),
+            Self::Hybrid => features.any(|f| f.delta_rule.is_some() || f.output_gate),
             Self::Sums | Self::SharedNorms => false,
         }
     }
 
     const fn prompt_rows(self) -> usize {
         match self {
-            Self::Plain => PROMPT_ROWS,
+            Self::Plain | Self::Hybrid => PROMPT_ROWS,
             Self::DenseFeatures | Self::Experts | Self::Latents | Self::FineAttention => {
                 FEATURE_PROMPT_ROWS
             }
@@ -124,6 +129,12 @@ impl Check {
                 features.fine_attention = true;
                 toy::int16_with_features(&shape, &[features])
             }
+            // The other checks cover the slices that follow the delta slice, apart from their gate,
+            // whose kernel it shares.
+            Self::Hybrid => toy::hybrid(&Int16Toy {
+                biases: false,
+                ..shape
+            }),
             Self::DenseFeatures => {
                 let mut features = toy::all_features(&shape);
                 features.experts = None;
@@ -190,7 +201,7 @@ pub(crate) fn matches_cpu_together(
 ) -> Result<bool, DeviceError> {
     let set = (parallelism == Parallelism::Tensor).then(|| GpuSet::connect(gpus));
     let set = set.transpose()?;
-    for check in [Check::SharedNorms, Check::Latents] {
+    for check in [Check::SharedNorms, Check::Latents, Check::Hybrid] {
         if !matches_cpu(gpus, set.as_ref(), check)? {
             return Ok(false);
         }

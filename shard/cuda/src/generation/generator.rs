@@ -425,6 +425,11 @@ impl Accelerator for Generator {
         self.run_pass(pass, receiver).map(drop)
     }
 
+    fn resumable_rows(&self, cache: CacheId, positions: u32) -> u32 {
+        let resumable = |rows, part: &Part| part.recurrent.resumable_rows(cache, rows);
+        lock(&self.parts).iter().fold(positions as usize, resumable) as u32
+    }
+
     fn copy_cache(
         &self,
         from: CacheId,
@@ -440,8 +445,7 @@ impl Accelerator for Generator {
 
     fn has_room(&self, positions: usize) -> bool {
         let parts = lock(&self.parts);
-        let mut ranks = parts.iter().flat_map(|part| &part.ranks);
-        ranks.all(|rank| rank.has_room(positions))
+        parts.iter().all(|part| part.has_room(positions))
     }
 
     fn release(&self, cache: CacheId) {

@@ -3,6 +3,7 @@
 //! Every offset and every launch of a pass depends only on its [`PassShape`]. All else that changes
 //! from token to token is in the upload, so that a pass can be replayed as a graph.
 
+use super::delta::RunLayout;
 use super::gpu::Buffer;
 use super::kernels::PAGE_POSITIONS;
 use super::layout::{Offsets, layers_of, stride};
@@ -154,6 +155,8 @@ pub(super) struct InputLayout<'a> {
     pub rows: usize,
     /// The addresses of the pages of all the rows' caches.
     pub pages: usize,
+    /// The places of the rows' records, if any layer is a delta slice.
+    pub runs: Option<RunLayout>,
     /// The rotations for each list of frequencies. There are none without RoPE.
     pub rotations: BTreeMap<Vec<u64>, usize>,
     /// `counts` in `kernels/generation/experts.cu`.
@@ -180,6 +183,7 @@ impl<'a> InputLayout<'a> {
         let input_width = if shape.segments.start == 0 { 1 } else { width };
         let experts = layers.iter().filter_map(|layer| layer.features.experts);
         let most_experts = experts.map(|experts| experts.count as usize).max();
+        let has_records = layers.iter().any(|it| it.features.delta_rule.is_some());
 
         let mut offsets = Offsets::default();
         let mut rotations = BTreeMap::new();
@@ -194,6 +198,7 @@ impl<'a> InputLayout<'a> {
             input: (shape.has_host_input).then(|| offsets.add::<i32>(shape.rows * input_width)),
             rows: offsets.add::<KernelRow>(shape.rows),
             pages: offsets.add::<u64>(shape.sequences * shape.pages),
+            runs: has_records.then(|| RunLayout::new(&mut offsets, &shape)),
             expert_counts: offsets.add::<u32>(1 + most_experts.unwrap_or(0)),
             requested_rows: offsets.add::<u32>(shape.requests),
             noise: offsets.add::<[u32; 6]>(shape.requests),
@@ -272,7 +277,7 @@ impl<'a> InputLayout<'a> {
     }
 }
 
-fn write<T: Pod>(upload: &mut [u8], offset: usize, values: &[T]) {
+pub(super) fn write<T: Pod>(upload: &mut [u8], offset: usize, values: &[T]) {
     upload[offset..][..size_of_val(values)].copy_from_slice(bytemuck::cast_slice(values));
 }
 

@@ -1,17 +1,18 @@
 //! Assembles the source of the generation kernels, and defines the sizes that they share with the
 //! code that launches them.
 
+use super::delta::function_offsets;
 use crate::source::{ParamKind, declarations};
-use obelysk_protocol::circuit::descriptor::{Experts, PostNorm, QkNorm, SoftCap};
+use obelysk_protocol::circuit::descriptor::{DeltaRule, Experts, PostNorm, QkNorm, SoftCap};
 use obelysk_protocol::circuit::exp_tables;
 use obelysk_protocol::circuit::int16::{
-    EXACT, INDEX, LOGIT_LOW_LOG, SIGMA, WEIGHTED_FRACTION_LOG, reciprocals,
+    EXACT, INDEX, LOGIT_LOW_LOG, SIGMA, WEIGHTED_FRACTION_LOG, delta, reciprocals,
 };
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 /// Files in the order in which they are compiled.
-const FILES: [&str; 10] = [
+const FILES: [&str; 11] = [
     include_str!("../../kernels/prelude.cuh"),
     include_str!("../../kernels/tensor.cuh"),
     include_str!("../../kernels/noise.cuh"),
@@ -22,6 +23,7 @@ const FILES: [&str; 10] = [
     include_str!("../../kernels/generation/attention.cu"),
     include_str!("../../kernels/generation/norms.cu"),
     include_str!("../../kernels/generation/experts.cu"),
+    include_str!("../../kernels/generation/delta.cu"),
 ];
 
 /// Threads in a warp.
@@ -74,6 +76,13 @@ const SQUARE_LIMB_BITS: usize = 22;
 pub(crate) const SQUARE_LIMBS: usize = (u64::BITS as usize).div_ceil(SQUARE_LIMB_BITS);
 /// Grid points of a soft cap.
 pub(super) const CAP_POINTS: usize = 1 << 16;
+/// Most channels in a head of a delta slice.
+const MAX_DELTA_DIM: usize = 128;
+/// Key channels of a state that share one read of a chunk's updates. No head has fewer.
+const ADVANCED_CHANNELS: usize = 8;
+/// Size of `ChunkMemory` in `delta.cu`, which checks it.
+pub(super) const CHUNK_MEMORY_BYTES: usize =
+    ((6 + ADVANCED_CHANNELS) * DeltaRule::CHUNK + 2 * MAX_DELTA_DIM) * size_of::<u32>();
 
 // `route_rows` has a thread for each expert.
 const _: () = assert!(Experts::MAX_COUNT as usize <= BLOCK_THREADS);
@@ -125,8 +134,23 @@ pub fn text() -> &'static str {
             ("INDICES_END", INDEX.1 as usize),
             ("RECIPROCALS", reciprocals().1.len()),
             ("EXPONENTIALS", exp_tables().language[0].len()),
+            ("CHUNK", DeltaRule::CHUNK),
+            ("TAPS", DeltaRule::TAPS),
+            ("MAX_DELTA_DIM", MAX_DELTA_DIM),
+            ("ADVANCED_CHANNELS", ADVANCED_CHANNELS),
+            ("CHUNK_MEMORY_BYTES", CHUNK_MEMORY_BYTES),
+            ("DECAY_LOG", delta::DECAY_LOG),
+            ("DECAY_END", delta::DECAY_END as usize),
+            ("DELTA_GAIN_SHIFT", delta::GAIN_SHIFT),
+            ("LIMB_BITS", delta::LIMB_BITS.into()),
+            ("SETTLE_SHIFT", delta::SETTLE_SHIFT.into()),
+            ("UPDATE_BITS", delta::UPDATE_BITS.into()),
+            ("STATE_BITS", delta::STATE_BITS.into()),
+            ("OUTPUT_BITS", delta::OUTPUT_BITS.into()),
         ];
-        let definitions = constants.map(|(name, value)| format!("#define {name} {value}"));
+        let definitions: Vec<String> = (constants.into_iter().chain(function_offsets()))
+            .map(|(name, value)| format!("#define {name} {value}"))
+            .collect();
         format!("{}\n{}", definitions.join("\n"), FILES.join("\n"))
     })
 }

@@ -2,7 +2,9 @@
 
 mod dense_block;
 
+use super::delta::{DeltaLayout, DeltaSize};
 use super::layout::{Dimensions, Offsets};
+use super::output_gate::GateLayout;
 use super::resident::{Indices, Uploader};
 use super::slice::Slice;
 use super::weights::{CapTable, HeadChannels, Planes, Projection};
@@ -23,6 +25,7 @@ const ACCUMULATOR_FRACTION_LOG: u32 = 15;
 /// The arrays of a layer. Projections of the same input are stacked into one matrix.
 pub(super) struct LayerLayout {
     pub attention: Option<AttentionLayout>,
+    pub delta: Option<DeltaLayout>,
     pub feed_forward: Option<FeedForwardLayout>,
     pub dense_block: Option<Box<DenseBlockLayout>>,
 }
@@ -35,6 +38,7 @@ pub(super) struct AttentionLayout {
     pub cap: Option<CapTable>,
     /// Offset of the sinks, which are grouped by KV head.
     pub sinks: Option<usize>,
+    pub gate: Option<GateLayout>,
     pub o: BranchLayout,
 }
 
@@ -95,7 +99,14 @@ impl LayerLayout {
             qk_gains: features.qk_norm.map(|_| offsets.add::<i32>(qk_width)),
             cap: features.score_cap.map(|cap| CapTable::new(offsets, cap)),
             sinks: (!features.sinks.is_empty()).then(|| offsets.add::<i32>(size.query_heads)),
+            gate: (features.output_gate)
+                .then(|| GateLayout::new(offsets, model, spec, size.query_width())),
             o: branch(offsets, size.query_width(), 1),
+        });
+        let delta = features.delta_rule.as_ref().map(|rule| {
+            let size = DeltaSize::of(rule, slice);
+            let o = branch(offsets, size.value_width(), 1);
+            DeltaLayout::new(offsets, model, spec, size, o)
         });
         let channels = slice.channels(spec.inner_width(model) as usize);
         let inner = channels.len();
@@ -118,6 +129,7 @@ impl LayerLayout {
             .and_then(|experts| DenseBlockLayout::new(offsets, model, slice, spec, experts));
         Self {
             attention,
+            delta,
             feed_forward,
             dense_block: dense_block.map(Box::new),
         }
@@ -138,6 +150,9 @@ impl LayerWeights<'_> {
     pub fn upload(&self, to: &mut Uploader<'_>, layout: &LayerLayout) -> Result<(), DeviceError> {
         if let Some(layout) = &layout.attention {
             self.attention(to, layout)?;
+        }
+        if let (Some(layout), Some(rule)) = (&layout.delta, &self.spec.features.delta_rule) {
+            self.delta_rule(to, layout, rule)?;
         }
         if let Some(layout) = &layout.feed_forward {
             self.feed_forward(to, layout)?;
@@ -194,12 +209,15 @@ impl LayerWeights<'_> {
         let biases = [&spec.o.bias, self.biases.hidden(Bias::O)];
         self.branch(to, &layout.o, FeatureMatrix::OGain, biases)?;
         let inputs = self.heads.mix.stored.clone();
+        if let Some(gate) = &layout.gate {
+            self.output_gate(to, gate, &inputs)?;
+        }
         to.rows(layout.o.projection.planes, "o", inputs)
     }
 
     /// Uploads a branch's gains and the sum of its biases. Every GPU has all of them, because they
     /// apply after the sum over the GPUs.
-    fn branch(
+    pub fn branch(
         &self,
         to: &Uploader<'_>,
         layout: &BranchLayout,

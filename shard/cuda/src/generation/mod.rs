@@ -10,6 +10,7 @@
 mod cache_transfer;
 mod check;
 mod choice;
+pub(crate) mod delta;
 mod driver;
 mod experts;
 mod generator;
@@ -18,6 +19,7 @@ mod inputs;
 pub(crate) mod kernels;
 mod layer_weights;
 mod layout;
+mod output_gate;
 mod outputs;
 pub(crate) mod overflow;
 mod part;

@@ -5,7 +5,12 @@ use obelysk_model::infer::int16::accelerator::{Overflow, RangeMonitor};
 use obelysk_protocol::circuit::descriptor::{Int16Model, LayerParams};
 
 /// The kinds of overflow, each of which has one word for `report_overflow` in `common.cuh`.
-pub(crate) const KINDS: [Overflow; 3] = [Overflow::Activation, Overflow::Branch, Overflow::Stream];
+pub(crate) const KINDS: [Overflow; 4] = [
+    Overflow::Activation,
+    Overflow::Branch,
+    Overflow::Stream,
+    Overflow::Recurrence,
+];
 
 /// Returns the offset of a kind's word, in bytes.
 pub(crate) fn offset(kind: Overflow) -> usize {

@@ -4,6 +4,7 @@
 //! the pass's inputs, launches the same sequence of kernels and sums, and downloads the outputs.
 
 use super::cache_transfer::SlicedCaches;
+use super::delta::RecurrentCaches;
 use super::gpu::{Buffer, CountedBytes, GenerationGpu, GpuSet};
 use super::inputs::{DeviceState, InputLayout, PartialPass};
 use super::kernels::PAGE_POSITIONS;
@@ -39,6 +40,8 @@ pub(super) struct Part {
     /// The layers that have attention, in their order in a page.
     pub cached_layers: Vec<usize>,
     pub ranks: Vec<Rank>,
+    /// The part of each cache that delta slices have in place of pages.
+    pub recurrent: RecurrentCaches,
     /// The GPUs of the ranks, if there are several.
     set: Option<Arc<GpuSet>>,
     weights: WeightCache,
@@ -72,6 +75,7 @@ impl Part {
             ranks: ranks
                 .map(|(gpu, share)| Rank::new(gpu, model, share))
                 .collect::<Result<_, _>>()?,
+            recurrent: RecurrentCaches::new(model, shares),
             set,
             weights: WeightCache::new(shared),
             workspaces: Vec::new(),
@@ -105,6 +109,15 @@ impl Part {
         Ok(())
     }
 
+    /// Returns whether the caches can grow by this many positions without displacing weights. The
+    /// positions may be those of a new sequence.
+    pub fn has_room(&self, positions: usize) -> bool {
+        self.ranks.iter().enumerate().all(|(index, rank)| {
+            let records = self.recurrent.layout(index);
+            rank.has_room(positions, records.sequence_bytes(positions))
+        })
+    }
+
     /// Adds pages to a cache until it has room for `positions` positions. One that was swapped out
     /// returns to the GPUs.
     pub fn grow_cache(&mut self, cache: CacheId, positions: usize) -> Result<(), DeviceError> {
@@ -132,6 +145,10 @@ impl Part {
         positions: usize,
     ) -> Result<(), DeviceError> {
         self.grow_cache(to, positions)?;
+        self.recurrent
+            .copy(from, to, positions, &mut |rank, bytes| {
+                (self.weights).allocate(&self.ranks[rank].gpu, bytes, self.segments.start)
+            })?;
         for rank in &self.ranks {
             rank.copy_cache(from, to, positions)?;
         }
@@ -142,6 +159,7 @@ impl Part {
     /// Frees a cache.
     pub fn release(&mut self, cache: CacheId) {
         self.lengths.remove(&cache);
+        self.recurrent.release(cache);
         for rank in &mut self.ranks {
             rank.swapped.remove(&cache);
         }
@@ -159,6 +177,7 @@ impl Part {
         for rank in &mut self.ranks {
             rank.swap_out(cache, length)?;
         }
+        self.recurrent.swap_out(cache)?;
         self.free_pages(cache);
         Ok(())
     }
@@ -179,6 +198,7 @@ impl Part {
         SlicedCaches {
             ranks: self.ranks,
             lengths: self.lengths,
+            recurrent: self.recurrent,
         }
     }
 
@@ -209,6 +229,9 @@ impl Part {
         for row in pass.rows {
             self.grow_cache(row.cache, row.position as usize + 1)?;
         }
+        let records = self.recurrent.plan(pass.rows, &mut |rank, bytes| {
+            self.weights.allocate(&self.ranks[rank].gpu, bytes, start)
+        })?;
         let inputs = InputLayout::new(model, pass.shape());
         let upload = inputs.encode(model, pass);
         let layouts: Vec<Workspace<'_>> = (self.ranks.iter())
@@ -225,8 +248,9 @@ impl Part {
             downloads = self.on_each_gpu(|gpu, index| {
                 let (layout, buffer) = (&layouts[index], &self.workspaces[index]);
                 if round.start == start {
-                    let pages = inputs.with_pages(&upload, pass, &self.ranks[index].caches);
-                    layout.write_inputs(buffer, &pages, pass)?;
+                    let mut own = inputs.with_pages(&upload, pass, &self.ranks[index].caches);
+                    (self.recurrent).encode(&records, index, layout, buffer, &mut own);
+                    layout.write_inputs(buffer, &own, pass)?;
                 }
                 let launch = |gpu: &GenerationGpu| self.launch(model, gpu, index, layout, &round);
                 match inputs.shape.graph_key(buffer, self.weights.evictions()) {
@@ -245,6 +269,7 @@ impl Part {
         for row in pass.rows {
             self.record_length(row.cache, row.position as usize + 1);
         }
+        self.recurrent.finish(records);
         overflow::warn(model, &outputs::overflows(&downloads), on_out_of_range);
         if has_head {
             return Ok(PartOutput {
@@ -307,6 +332,7 @@ impl Part {
             tables: &rank.tables,
             table_buffer: &rank.table_buffer,
             cached_layers: &self.cached_layers,
+            records: self.recurrent.layout(index),
             workspace,
             buffer: &self.workspaces[index],
         };

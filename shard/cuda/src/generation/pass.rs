@@ -6,6 +6,7 @@
 
 mod dense_block;
 
+use super::delta::RecordLayout;
 use super::experts::Mixture;
 use super::gpu::{Address, Buffer, GenerationGpu, Grid, KernelArg, block_threads};
 use super::kernels::{
@@ -15,6 +16,7 @@ use super::kernels::{
 };
 use super::layer_weights::{AttentionLayout, BranchLayout, FeedForwardLayout, LayerLayout};
 use super::layout::{Dimensions, stride};
+use super::output_gate::Mix;
 use super::overflow;
 use super::slice::TOKENS_PER_THREAD;
 use super::weights::{EmbeddingLayout, HeadLayout, Planes, SegmentArrays, SegmentLayout, Tables};
@@ -34,6 +36,7 @@ pub(super) struct Launcher<'a> {
     pub table_buffer: &'a Buffer,
     /// The layers that have attention, in their order in a page.
     pub cached_layers: &'a [usize],
+    pub records: &'a RecordLayout,
     pub workspace: &'a Workspace<'a>,
     pub buffer: &'a Buffer,
 }
@@ -234,11 +237,18 @@ impl Launcher<'_> {
         } else {
             self.norm_before(index + 1)
         };
+        let mut first_branch = None;
         if let Some(attention) = &layout.attention {
             self.attention(layer, attention, norm)?;
+            first_branch = Some(&attention.o);
+        } else if let Some(delta) = &layout.delta {
+            self.delta_rule(layer, delta, norm)?;
+            first_branch = Some(&delta.o);
+        }
+        if let Some(branch) = first_branch {
             let is_last = layout.feed_forward.is_none();
             let addition = Addition {
-                layout: &attention.o,
+                layout: branch,
                 spec: spec.o,
                 post_norm: post_norm(0),
                 stream,
@@ -277,6 +287,9 @@ impl Launcher<'_> {
         mut norm: Address,
     ) -> Result<(), DeviceError> {
         let rows = self.workspace.row_count;
+        if let Some(gate) = &layout.gate {
+            self.project_gate(layer, gate, norm)?;
+        }
         if let Some((latents, planes)) = layer.spec.features.latents.zip(layout.latents) {
             self.multiply(layer.weights, planes, norm, rows)?;
             self.normalise_latents(latents)?;
@@ -291,7 +304,14 @@ impl Launcher<'_> {
         )?;
         self.store_heads(layer, bias)?;
         self.attend(layer, layout)?;
-        self.split_mix(layer)?;
+        let mix = Mix {
+            low: self.low_mix(layer),
+            width: self.size.query_heads * self.size.padded_dim,
+            sources: self.table_buffer.at(self.tables.mix_sources),
+            inputs: self.size.query_width(),
+            shift: layer.spec.features.mix_shift(),
+        };
+        self.split_mix(layer, &mix, layout.gate.as_ref())?;
         self.project(layer, &layout.o)
     }
 
@@ -319,7 +339,7 @@ impl Launcher<'_> {
 
     /// Computes this GPU's terms of the [branch's sums](Self::branch_sums). They are zero if its
     /// slice of the matrix has no inputs.
-    fn project(&self, layer: &Layer<'_>, branch: &BranchLayout) -> Result<(), DeviceError> {
+    pub fn project(&self, layer: &Layer<'_>, branch: &BranchLayout) -> Result<(), DeviceError> {
         let columns = 2 * self.workspace.row_count;
         let planes = branch.projection.planes;
         self.multiply_into(
@@ -343,7 +363,7 @@ impl Launcher<'_> {
         self.multiply_into(weights, planes, digits, columns, out)
     }
 
-    fn multiply_into(
+    pub fn multiply_into(
         &self,
         weights: &Buffer,
         planes: Planes,
@@ -560,27 +580,6 @@ impl Launcher<'_> {
         for_pages(
             "attention_mix",
             &[&scores, &self.at(work.mix), &self.low_mix(layer)],
-        )
-    }
-
-    fn split_mix(&self, layer: &Layer<'_>) -> Result<(), DeviceError> {
-        let stride = stride(self.size.query_width());
-        let count = self.workspace.row_count * stride;
-        self.launch(
-            "split_mix",
-            Grid::for_elements(count),
-            &[
-                &self.at(self.workspace.mix),
-                &self.low_mix(layer),
-                &(self.size.query_heads * self.size.padded_dim),
-                &self.table_buffer.at(self.tables.mix_sources),
-                &self.size.query_width(),
-                &layer.spec.features.mix_shift(),
-                &layer.spec.o.low,
-                &stride,
-                &count,
-                &self.digits(),
-            ],
         )
     }
 

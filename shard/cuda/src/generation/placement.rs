@@ -1,6 +1,7 @@
 //! Divides a model among GPUs, by slices of every layer or by whole layers, and says what each GPU
 //! then holds. All of this is arithmetic on the descriptor, so it needs no GPU.
 
+use super::delta::RecordLayout;
 use super::inputs::{InputLayout, MAX_GRAPH_ROWS, PassShape};
 use super::kernels::PAGE_POSITIONS;
 use super::layout::{Dimensions, Upload, cached_layers};
@@ -112,7 +113,8 @@ impl Share {
         self.segments().map(bytes).sum()
     }
 
-    /// Returns the GPU memory that the KV cache of a sequence of this length takes.
+    /// Returns the GPU memory that the KV cache of a sequence of this length takes, with the
+    /// recurrent states of a hybrid.
     #[must_use]
     pub fn kv_cache_bytes(&self, model: &Int16Model, positions: usize) -> usize {
         if self.segments.is_empty() {
@@ -120,7 +122,8 @@ impl Share {
         }
         let layers = cached_layers(model, &self.segments).count();
         let page_bytes = Dimensions::of(model, self.slice).page_bytes(layers);
-        positions.div_ceil(PAGE_POSITIONS) * page_bytes
+        let records = RecordLayout::new(model, self.slice, &self.segments);
+        positions.div_ceil(PAGE_POSITIONS) * page_bytes + records.sequence_bytes(positions)
     }
 
     /// Returns the GPU memory for the tables, and for the activations of a pass of `rows` rows that

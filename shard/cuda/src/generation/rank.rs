@@ -2,7 +2,7 @@
 
 use super::gpu::{Buffer, GenerationGpu, Grid};
 use super::kernels::{PAGE_POSITIONS, VECTOR_BYTES};
-use super::layout::{Dimensions, Upload};
+use super::layout::{Dimensions, Upload, cached_layers};
 use super::placement::Share;
 use super::slice::Slice;
 use super::weights::{HeadChannels, Tables};
@@ -52,16 +52,17 @@ impl Rank {
             heads,
             tables,
             table_buffer,
-            page_bytes: share.kv_cache_bytes(model, PAGE_POSITIONS),
+            page_bytes: size.page_bytes(cached_layers(model, &share.segments()).count()),
             caches: BTreeMap::new(),
             swapped: BTreeMap::new(),
         })
     }
 
-    /// Returns whether the KV caches can grow by this many positions without displacing weights.
-    pub fn has_room(&self, positions: usize) -> bool {
+    /// Returns whether the KV caches can grow by this many positions, and the records of delta slices
+    /// by `record_bytes`, without displacing weights.
+    pub fn has_room(&self, positions: usize, record_bytes: usize) -> bool {
         let budget = self.gpu.info().budget;
-        self.gpu.used_bytes() + positions.div_ceil(PAGE_POSITIONS) * self.page_bytes
+        self.gpu.used_bytes() + positions.div_ceil(PAGE_POSITIONS) * self.page_bytes + record_bytes
             <= budget - budget / HEADROOM_DIVISOR
     }
 

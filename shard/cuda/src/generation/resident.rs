@@ -13,7 +13,7 @@ const MAX_STAGED_BYTES: usize = 16 << 20;
 /// Most weights of a matrix that stays on the host because its pieces omit some. Routers have fewer.
 const MAX_SMALL_WEIGHTS: usize = 1 << 22;
 
-/// Ascending indices of a matrix's inputs or outputs.
+/// Some of a matrix's inputs or outputs, in the order in which a GPU stores them.
 #[derive(Clone, Debug)]
 pub(crate) enum Indices {
     Range(Range<usize>),
@@ -22,7 +22,7 @@ pub(crate) enum Indices {
 }
 
 impl Indices {
-    /// Returns a range if the ascending `indices` have no gap.
+    /// Returns a range if the `indices` ascend without a gap.
     pub fn new(indices: &[usize]) -> Self {
         let first = indices.first().copied().unwrap_or(0);
         let range = first..first + indices.len();

@@ -2,7 +2,8 @@
 //!
 //! A GPU gets whole KV heads with their query heads, channels of each feed-forward block or expert,
 //! and tokens of the vocabulary. Heads often do not divide evenly, so a GPU with fewer heads gets
-//! more channels. Any of the three may be empty: the GPU then adds zeros to that sum.
+//! more channels. Any of the three may be empty: the GPU then adds zeros to that sum. The key heads
+//! of a delta slice are divided like KV heads.
 
 use super::kernels::STEP_INPUTS;
 use obelysk_protocol::circuit::descriptor::Int16Model;
@@ -141,8 +142,10 @@ impl WeightCounts {
             let spec = layer.unpack();
             if spec.has_attention() {
                 let inputs = spec.attention_inputs(model) as u64;
+                // The output projection, and any gate, have a row of the stream for each channel.
+                let mix_weights = (1 + u64::from(spec.has_output_gate())) * width;
                 counts.per_kv_head +=
-                    u64::from(model.head_dim) * ((group + 2) * inputs + group * width);
+                    u64::from(model.head_dim) * ((group + 2) * inputs + group * mix_weights);
             }
             if spec.has_feed_forward() {
                 let experts = spec.features.experts.map_or(1, |e| u64::from(e.count));

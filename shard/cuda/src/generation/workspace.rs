@@ -1,6 +1,7 @@
 //! Lays out the activations of one forward pass on one GPU, in a single buffer. The
 //! [inputs](InputLayout) come first, and the outputs follow.
 
+use super::delta::{DeltaSize, Scratch};
 use super::gpu::Buffer;
 use super::inputs::{DeviceState, Input, InputLayout, PartialPass};
 use super::kernels::SQUARE_LIMBS;
@@ -30,6 +31,9 @@ pub(super) struct Routing {
 struct RowSizes {
     digits: usize,
     accumulators: usize,
+    /// The values of the queries, and those of the mix.
+    head_values: usize,
+    gate_sums: usize,
     experts: usize,
     routes: usize,
     routed_accumulators: usize,
@@ -42,8 +46,19 @@ impl RowSizes {
         let mut most = Self {
             digits: 2 * stride(size.width.max(size.query_width())),
             accumulators: (size.all_heads() * size.head_dim).max(2 * size.width),
+            head_values: size.query_heads * size.padded_dim,
             ..Self::default()
         };
+        if layers.iter().any(|layer| layer.features.output_gate) {
+            most.gate_sums = size.query_width();
+        }
+        for rule in layers.iter().flat_map(|layer| &layer.features.delta_rule) {
+            let delta = DeltaSize::of(rule, slice);
+            most.digits = most.digits.max(2 * stride(delta.value_width()));
+            most.accumulators = most.accumulators.max(delta.outputs());
+            most.head_values = most.head_values.max(delta.value_width());
+            most.gate_sums = most.gate_sums.max(delta.value_width());
+        }
         for latents in layers.iter().filter_map(|layer| layer.features.latents) {
             most.digits = most.digits.max(stride(latents.width()));
             most.accumulators = most.accumulators.max(latents.width());
@@ -87,12 +102,15 @@ pub(super) struct Workspace<'a> {
     /// The output of `sum_head_squares`.
     pub head_squares: usize,
     pub queries: usize,
-    /// The attention output, before rounding.
+    /// The attention output, before rounding, or the values and then the outputs of the delta rule.
     pub mix: usize,
     /// The part of it that lies below its unit. It is empty without fine attention.
     pub low_mix: usize,
     /// The output of a dense block beside experts. It is empty without such a block.
     pub dense_sums: usize,
+    /// The accumulators of an output gate.
+    pub gate_sums: usize,
+    pub scratch: Scratch,
     pub routing: Routing,
     /// This array comes last, because its size is not part of the pass's shape.
     pub scores: usize,
@@ -118,7 +136,7 @@ impl<'a> Workspace<'a> {
         let stream_count = saved_before(saved, shape.segments.end - 1) + 1;
         let digits = (rows * row_sizes.digits).max(shape.requests * stride(size.width));
         let accumulators = (rows * row_sizes.accumulators).max(shape.requests * size.tokens);
-        let query_values = rows * size.query_heads * size.padded_dim;
+        let query_values = rows * row_sizes.head_values;
         let is_fine = inputs.layers.iter().any(|it| it.features.fine_attention);
         let has_dense_block = (inputs.layers.iter()).any(|it| it.features.dense_block.is_some());
         let mut offsets = Offsets {
@@ -135,6 +153,8 @@ impl<'a> Workspace<'a> {
             mix: offsets.add::<i32>(query_values),
             low_mix: offsets.add::<i32>(if is_fine { query_values } else { 0 }),
             dense_sums: offsets.add::<i32>(usize::from(has_dense_block) * 2 * rows * size.width),
+            gate_sums: offsets.add::<i32>(rows * row_sizes.gate_sums),
+            scratch: Scratch::new(&mut offsets, slice, &inputs.layers, rows),
             routing: Routing {
                 counts: inputs.expert_counts,
                 routes: offsets.add::<[u32; 2]>(rows * row_sizes.routes),

@@ -143,7 +143,7 @@ fn gathered_rows_are_the_committed_rows() {
         vocab: 100,
         .."256,8,4,32,32".parse().unwrap()
     };
-    let models: [Box<dyn WeightSource>; 5] = [
+    let models: [Box<dyn WeightSource>; 6] = [
         Box::new(with_features(&shape)),
         Box::new(toy::int16_with_features(
             &shape,
@@ -154,6 +154,7 @@ fn gathered_rows_are_the_committed_rows() {
             &toy::slices(&shape),
         )),
         Box::new(toy::int16(&gpt2)),
+        Box::new(toy::hybrid(&Int16Toy { layers: 3, ..shape })),
         Box::new(RandomModel::int16(&vectors, 1)),
     ];
     let id = Digest::default();
@@ -335,7 +336,9 @@ fn next_token(stage: &mut Stage, model: &IntegerModel, sequence: u64, rows: Rang
 #[test]
 fn idle_sequences_give_way_to_the_prover_and_continue_with_the_same_states() {
     let Some(host) = host() else { return };
-    let model = toy::int16(&Int16Toy {
+    // A hybrid has both keys and recurrent states.
+    let model = toy::hybrid(&Int16Toy {
+        layers: 3,
         kv_heads: 2,
         positions: 128,
         ..Int16Toy::default()

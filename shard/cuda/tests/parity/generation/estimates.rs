@@ -2,6 +2,7 @@
 
 use super::budgets::BlankWeights;
 use super::features::{dense, mixture, sliced};
+use super::hybrid::hybrid;
 use super::parallel::{linked, whole_in_slices};
 use super::{gpt2, llama, whole_model};
 use crate::devices::{self, cache_folder};
@@ -44,6 +45,7 @@ fn launches_and_all_reduces_are_those_of_real_passes() {
         toy::int16(&gpt2()),
         dense(&shape),
         sliced(),
+        hybrid(4),
         mixture(shape, Experts::new(3, 2, true, 11)),
         toy::int16_with_features(&shape, &[toy::latent_features(&shape)]),
     ];

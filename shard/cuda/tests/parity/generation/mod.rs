@@ -6,6 +6,7 @@ mod decoding;
 mod estimates;
 mod faults;
 mod features;
+mod hybrid;
 mod overflows;
 mod parallel;
 mod prefixes;
@@ -314,6 +315,9 @@ fn every_layout_matches_the_cpu_and_every_kernel_is_launched() {
     );
     assert_batch_matches(&gpus, &with_features);
     // The check of this model has launched the kernel of whole-vector norms.
+    assert!(host.launched().is_disjoint(&hybrid::KERNELS.into()));
+    // So does that of a hybrid with the delta rule's kernels.
+    whole_model(&gpus, &hybrid::hybrid(1));
     let mut launched = host.launched();
     launched.insert("multiply_plain");
     assert_eq!(launched, kernel_names().collect::<BTreeSet<_>>());

@@ -1,6 +1,7 @@
 //! Tests that a device gives the CPU's warnings about values outside their calibrated range.
 
 use super::features::unchecked;
+use super::hybrid::wrapping;
 use super::parallel::{linked, whole_in_slices};
 use super::{llama, whole_model};
 use crate::devices;
@@ -104,6 +105,24 @@ fn assert_warns(features: &LayerFeatures, change: fn(&mut Int16Layer), expected:
     }
 }
 
+/// Asserts that a delta slice whose values wrap around gives a warning.
+fn assert_recurrence_warns() {
+    let Some(host) = devices::host() else { return };
+    let mut model = wrapping();
+    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+        unreachable!("the toy is an int16 decoder");
+    };
+    descriptor.name = "overflows-hybrid".to_owned();
+    let offload = Offload::required(whole_model(&[unchecked(host)], &model));
+    let mut batch = BatchGenerator::with_offload(&model.descriptor, Some(offload)).unwrap();
+    batch.join(&[3, 1, 4]).unwrap();
+    batch.try_step(&model.weights).unwrap();
+    let is_expected = |text: &String| {
+        text.starts_with("layer 0 of \"overflows-hybrid\"") && text.contains("the recurrence")
+    };
+    assert!(WARNINGS.lock().unwrap().iter().any(is_expected));
+}
+
 #[test]
 fn each_overflow_gives_one_warning_that_names_its_layer() {
     tracing::subscriber::set_global_default(Collector).unwrap();
@@ -117,4 +136,5 @@ fn each_overflow_gives_one_warning_that_names_its_layer() {
         assert_warns(&features, wrap, Some(wrapped));
         assert_warns(&features, clip, Some("clipped"));
     }
+    assert_recurrence_warns();
 }
