@@ -18,6 +18,7 @@ pub(crate) mod events;
 mod export;
 mod fairness;
 mod host;
+mod hybrid_caches;
 mod ids;
 mod layout;
 mod machines;

@@ -449,26 +449,31 @@ impl Pipeline {
         std::mem::take(&mut self.released)
     }
 
+    /// Returns the rows of memory that a sequence reserves, with those for any recurrent states.
+    fn memory_rows(&self, sequence: &Sequence) -> usize {
+        sequence.reserved_rows + self.shape.state_rows()
+    }
+
     /// Returns the number of reserved rows of stage memory.
     pub(super) fn reserved_rows(&self) -> usize {
         self.sequences
             .values()
-            .map(|sequence| sequence.reserved_rows)
+            .map(|sequence| self.memory_rows(sequence))
             .sum()
     }
 
     /// Returns a sequence's credential and its reserved rows.
     pub(super) fn reservation(&self, number: u64) -> Option<(Account, usize)> {
         let sequence = self.sequences.get(&number)?;
-        Some((sequence.account, sequence.reserved_rows))
+        Some((sequence.account, self.memory_rows(sequence)))
     }
 
-    /// Returns the credential of each unfinished sequence, and the most rows that it can reach.
+    /// Returns the credential of each unfinished sequence, and its reserved rows.
     pub(super) fn running(&self) -> impl Iterator<Item = (Account, usize)> {
         self.sequences
             .values()
             .filter(|sequence| sequence.prompt().is_some())
-            .map(|sequence| (sequence.account, sequence.reserved_rows))
+            .map(|sequence| (sequence.account, self.memory_rows(sequence)))
     }
 
     /// Returns the number of sequences that are generating, or are about to take over.

@@ -99,7 +99,7 @@ pub struct PlacementPlan {
     pub fits: bool,
     /// The number of tokens for which every stage has host memory.
     pub max_tokens: usize,
-    /// The most texts that one route generates at once.
+    /// The most texts of the planned length that one route generates at once.
     #[doc(hidden)]
     pub max_texts: usize,
 }
@@ -111,7 +111,7 @@ pub fn plan_placement(model: &Registered, offers: &[MachineOffer], tokens: usize
     let machine = |(index, offer): (u64, &MachineOffer)| offer.machine(index << u32::BITS, &shape);
     let machines: Vec<Machine> = (0..).zip(offers).map(machine).collect();
     let request = RouteRequest {
-        rows: tokens,
+        rows: tokens + shape.state_rows(),
         may_move_weights: shape.is_freely_moved(),
         ..RouteRequest::default()
     };
@@ -128,14 +128,16 @@ pub fn plan_placement(model: &Registered, offers: &[MachineOffer], tokens: usize
     };
     let machines: Vec<MachinePlan> = machines.iter().map(machine_plan).collect();
     let stages = machines.iter().zip(offers);
-    let max_tokens = stages
+    let max_rows = stages
         .filter(|(machine, _)| !machine.stage.is_empty())
         .map(|(machine, offer)| shape.rows_within(&machine.stage, offer.sequence_bytes))
-        .min();
+        .min()
+        .unwrap_or(0);
+    let texts_in_memory = max_rows / (tokens + shape.state_rows()).max(1);
     PlacementPlan {
         fits: !route.is_empty() && plan.nodes_to_fit.is_none(),
-        max_tokens: max_tokens.unwrap_or(0),
-        max_texts: super::deployment::MAX_RUNNING,
+        max_tokens: max_rows.saturating_sub(shape.state_rows()),
+        max_texts: texts_in_memory.min(super::deployment::MAX_RUNNING),
         machines,
     }
 }

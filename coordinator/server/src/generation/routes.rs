@@ -262,6 +262,7 @@ mod tests {
             vocab_size: 10,
             context_length: 900,
             cache_row_bytes: 4,
+            hybrid: None,
             logit_fraction_bits: None,
         }
     }

@@ -4,10 +4,11 @@
 use std::ops::Range;
 
 use obelysk_net::service::generate::Prompt;
-use obelysk_protocol::circuit::descriptor::{Int16Model, MAX_TOKENS};
+use obelysk_protocol::circuit::descriptor::{FeatureMatrix, Int16Layer, Int16Model, MAX_TOKENS};
 use obelysk_protocol::circuit::{Sampling, segment_count};
 use obelysk_protocol::verifier::registered::Registered;
 
+use super::hybrid_caches::HybridCaches;
 use crate::model_format::layer_groups;
 
 /// The weights of a model up to this size are moved between nodes whenever that helps.
@@ -34,6 +35,8 @@ pub(super) struct ModelShape {
     pub(super) context_length: usize,
     /// Bytes that one row adds to one layer's KV cache.
     pub(super) cache_row_bytes: u64,
+    /// Set for a model with delta slices.
+    pub(super) hybrid: Option<HybridCaches>,
     /// Fraction bits of a logit, if completions can be sampled.
     pub(super) logit_fraction_bits: Option<u8>,
 }
@@ -44,7 +47,7 @@ impl ModelShape {
         let int16 = descriptor.int16();
         let groups = layer_groups(registered);
         let groups = groups.iter().flat_map(|groups| groups.ranges());
-        Self {
+        let mut shape = Self {
             groups: groups
                 .map(|group| group.start as u32..group.end as u32)
                 .collect(),
@@ -64,8 +67,13 @@ impl ModelShape {
             cache_row_bytes: int16.map_or(0, |model| {
                 2 * WEIGHT_BYTES * u64::from(model.kv_heads) * u64::from(model.head_dim)
             }),
+            hybrid: None,
             logit_fraction_bits: descriptor.logit_fraction(),
-        }
+        };
+        let saved_bytes = shape.saved_row_bytes(&(0..shape.segment_count()));
+        shape.hybrid = (int16.filter(|model| model.is_hybrid()))
+            .map(|model| HybridCaches::new(model, shape.cache_row_bytes, saved_bytes));
+        shape
     }
 
     pub(super) fn segment_count(&self) -> u32 {
@@ -109,9 +117,34 @@ impl ModelShape {
         sizes.map_or(0, |sizes| sizes.iter().sum())
     }
 
-    /// Returns the number of rows that a stage can hold in `bytes`. A row takes one KV cache entry
-    /// per segment, and a hidden state at both ends of the stage and before each proving unit.
+    /// Returns the memory that each reserved row stands for in a stage: its part of the caches, and
+    /// `saved_bytes` of hidden states.
+    pub(super) fn stage_row_bytes(&self, segments: &Range<u32>, saved_bytes: u64) -> u64 {
+        match &self.hybrid {
+            Some(hybrid) => hybrid.row_bytes(segments, saved_bytes),
+            None => saved_bytes + segments.len() as u64 * self.cache_row_bytes,
+        }
+    }
+
+    /// Returns the rows that each sequence reserves beside its own, for its recurrent states.
+    pub(super) fn state_rows(&self) -> usize {
+        self.hybrid.as_ref().map_or(0, |hybrid| hybrid.state_rows)
+    }
+
+    /// Returns the rows of memory that a prompt's sequence reserves.
+    pub(super) fn memory_rows(&self, prompt: &Prompt) -> usize {
+        self.max_rows(prompt) + self.state_rows()
+    }
+
+    /// Returns the number of rows that a stage can hold in `bytes`.
     pub(super) fn rows_within(&self, segments: &Range<u32>, bytes: u64) -> usize {
+        let row_bytes = self.stage_row_bytes(segments, self.saved_row_bytes(segments));
+        usize::try_from(bytes / row_bytes.max(1)).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the size of the hidden states that a stage saves of a row: at both of its ends, and
+    /// before each proving unit.
+    fn saved_row_bytes(&self, segments: &Range<u32>) -> u64 {
         let is_inner =
             |group: &&Range<u32>| segments.start < group.start && group.start < segments.end;
         let states = if self.groups.is_empty() {
@@ -119,9 +152,7 @@ impl ModelShape {
         } else {
             self.groups.iter().filter(is_inner).count() + 2
         };
-        let row_bytes = (states * self.largest_row_bytes()) as u64
-            + segments.len() as u64 * self.cache_row_bytes;
-        usize::try_from(bytes / row_bytes.max(1)).unwrap_or(usize::MAX)
+        (states * self.largest_row_bytes()) as u64
     }
 
     pub(super) fn largest_segment_bytes(&self) -> u64 {
@@ -234,6 +265,7 @@ fn segment_bytes(model: &Int16Model) -> Vec<u64> {
         u64::from(layer.has_attention()) * matrix_bytes(attention_rows)
             + u64::from(layer.has_feed_forward()) * feed_forward
             + matrix_bytes(3 * u64::from(layer.features().dense_channels()))
+            + hybrid_bytes(model, layer)
     });
     let position_rows = if model.learned_positions {
         model.position_inputs()
@@ -246,6 +278,19 @@ fn segment_bytes(model: &Int16Model) -> Vec<u64> {
         .chain(layers)
         .chain([matrix_bytes(model.head_outputs() as u64)])
         .collect()
+}
+
+/// Returns the size of the large matrices of a layer's delta rule and output gate.
+fn hybrid_bytes(model: &Int16Model, layer: &Int16Layer) -> u64 {
+    let large = [
+        FeatureMatrix::DeltaQkv,
+        FeatureMatrix::DeltaOutput,
+        FeatureMatrix::OutputGate,
+    ];
+    (model.feature_matrices(layer).iter())
+        .filter(|(kind, _)| large.contains(kind))
+        .map(|(_, shape)| WEIGHT_BYTES * shape.inputs as u64 * shape.outputs as u64)
+        .sum()
 }
 
 /// The reason why a model cannot complete a prompt.
@@ -286,6 +331,7 @@ mod tests {
             vocab_size: 10,
             context_length: 4,
             cache_row_bytes: 4,
+            hybrid: None,
             logit_fraction_bits: None,
         };
         let longest = Prompt::new(vec![9; 4], usize::MAX, None);

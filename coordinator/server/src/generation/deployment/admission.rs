@@ -103,13 +103,15 @@ impl Deployment {
 
     /// Returns the reason for refusing a prompt that no planned route has memory for.
     fn lasting_lack_of_memory(&self, prompt: &Prompt, hosts: &Hosts) -> Option<String> {
-        let rows = self.shape.max_rows(prompt);
+        let rows = self.shape.memory_rows(prompt);
         let routes = self.layout.routes().iter();
         let capacity = routes
             .filter_map(|route| self.capacity(route, hosts))
             .max()?;
         let remedy = "add nodes, or lower the number of tokens";
         (rows > capacity && self.layout.has_planned_for(rows)).then(|| {
+            let [capacity, rows] =
+                [capacity, rows].map(|rows| rows.saturating_sub(self.shape.state_rows()));
             format!("the nodes have memory for {capacity} tokens, and {rows} are needed: {remedy}")
         })
     }
@@ -137,7 +139,7 @@ impl Deployment {
         let is_neighbour =
             |other: &&Pipeline| other.is_retiring && other.shares_nodes(&self.replicas[replica]);
         let neighbours = self.replicas.iter().filter(is_neighbour);
-        self.shape.max_rows(prompt) + neighbours.map(Pipeline::reserved_rows).sum::<usize>()
+        self.shape.memory_rows(prompt) + neighbours.map(Pipeline::reserved_rows).sum::<usize>()
     }
 
     /// Preempts as few sequences as let a prompt start, or none if fairness allows too few.
@@ -151,7 +153,7 @@ impl Deployment {
         let pipeline = &self.replicas[replica];
         // Short sequences use up a replica's slots before its memory.
         let slot_rows = self.capacity(&pipeline.route(), hosts).unwrap_or(0) / MAX_RUNNING;
-        let size = |prompt: &Prompt| self.shape.max_rows(prompt).max(slot_rows);
+        let size = |prompt: &Prompt| self.shape.memory_rows(prompt).max(slot_rows);
         let occupant = |(sequence, prompt): (u64, &Prompt)| {
             let listener = self.running.get(&sequence)?;
             Some(Occupant {

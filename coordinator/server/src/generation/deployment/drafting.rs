@@ -44,7 +44,7 @@ impl Deployment {
         let own = if let Some(own) = earlier
             && let Some(replica) = self.replica_of(own)
         {
-            if !self.make_room(replica, self.shape.max_rows(&prompt), earlier, hosts) {
+            if !self.make_room(replica, self.shape.memory_rows(&prompt), earlier, hosts) {
                 return false;
             }
             self.retained_at.remove(&own);

@@ -46,12 +46,12 @@ impl GpuStage {
 }
 
 impl Deployment {
-    /// Returns the most rows that each running or waiting sequence can reach.
+    /// Returns the rows of memory that each running or waiting sequence needs.
     fn requested_rows(&self) -> impl Iterator<Item = usize> {
         let waiting = self
             .waiting
             .iter()
-            .map(|waiting| self.shape.max_rows(&waiting.prompt));
+            .map(|waiting| self.shape.memory_rows(&waiting.prompt));
         self.replicas
             .iter()
             .flat_map(Pipeline::running)
@@ -211,7 +211,7 @@ impl Deployment {
                 gpus: self.layout.stage_gpus(hop.host)?,
                 has_neighbours: self.active_models > 1,
             };
-            let row_bytes = hop.segments.len() as u64 * self.shape.cache_row_bytes;
+            let row_bytes = self.shape.stage_row_bytes(&hop.segments, 0);
             let bytes = stage.cache_bytes(hosts.get(&hop.host)?)?;
             usize::try_from(bytes / row_bytes.max(1)).ok()
         };

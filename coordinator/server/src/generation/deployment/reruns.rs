@@ -24,7 +24,8 @@ impl Deployment {
         let is_able = |(id, host): &(&HostId, &Host)| {
             host.can_rerun
                 && (host.can_decode || !has_decoding)
-                && self.shape.rows_within(&segments, host.sequence_bytes) >= rows
+                && self.shape.rows_within(&segments, host.sequence_bytes)
+                    >= rows + self.shape.state_rows()
                 && !host.is_draining
                 && self.layout.is_usable(**id, hosts)
         };

@@ -25,6 +25,7 @@ pub(in crate::generation) fn pipeline(hosts: &[u64]) -> Pipeline {
         vocab_size: 1000,
         context_length: 900,
         cache_row_bytes: 4,
+        hybrid: None,
         logit_fraction_bits: None,
     };
     let mut pipeline = Pipeline::new(shape);

@@ -83,7 +83,7 @@ impl<'a> Plan<'a> {
             process: process(job, fleet),
             machines: placement.machines.iter().map(work).collect(),
             holds_weights: placement.fits,
-            max_texts: (placement.max_tokens / job.rows()).min(placement.max_texts),
+            max_texts: placement.max_texts,
         }
     }
 
