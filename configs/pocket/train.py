@@ -4,6 +4,8 @@
     pip install torch tokenizers safetensors numpy
     MALLOC_MMAP_MAX_=0 python configs/pocket/train.py --out /tmp/pocket
 
+`--hybrid` trains the small Qwen3.5 of hybrid.py instead, with the stored pocket's tokenizer. It needs transformers.
+
 Seeded: the same steps, PyTorch and instruction set give the same data and the same initial weights. `--minutes` shortens
 the schedule on a slow machine; such a run is not repeatable. Continuous integration does not run this.
 """
@@ -11,6 +13,7 @@ the schedule on a slow machine; such a run is not repeatable. Continuous integra
 import argparse
 import json
 import math
+import shutil
 import time
 from pathlib import Path
 
@@ -34,6 +37,8 @@ TOKENS_PER_STEP = 4096
 # Training starts with short sequences. From progress LONG_FROM on, it uses full-length sequences
 # and int8-rounded weights.
 SHORT_ROW, LONG_ROW, LONG_FROM = 256, 1024, 0.7
+# A hybrid ends with one sequence of this length in each step, so that its attention and its slow heads have seen long texts.
+LONGEST_ROW, LONGEST_FROM = 8192, 0.88
 PEAK_RATE, LAST_RATE, WARM_UP, DECAY = 3e-3, 2e-5, 0.03, 0.1
 CHAT_SHARE = 0.15
 # From LONG_FROM on, weights are clipped to this multiple of their row's RMS.
@@ -105,9 +110,9 @@ def rate(progress):
 
 
 def make_optimisers(model):
-    """Muon for the matrices of the layers, AdamW for the embedding and the gains, all with the same rate."""
-    matrices = [p for p in model.model.layers.parameters() if p.dim() > 1]
-    gains = [p for p in model.parameters() if p.dim() == 1]
+    """Muon for the matrices of the layers, AdamW for the embedding, the gains and a hybrid's taps, all with the same rate."""
+    matrices = [p for p in model.model.layers.parameters() if p.dim() == 2]
+    gains = [p for p in model.parameters() if p.dim() != 2]
     groups = [{"params": [model.model.embed_tokens.weight], "weight_decay": DECAY}, {"params": gains, "weight_decay": 0.0}]
     adam = torch.optim.AdamW(groups, lr=PEAK_RATE, betas=(0.9, 0.95), fused=True)
     return [adam, torch.optim.Muon(matrices, lr=PEAK_RATE, weight_decay=DECAY, adjust_lr_fn="match_rms_adamw")]
@@ -118,29 +123,34 @@ def train(model, rows, steps, minutes, use_compile):
     optimisers = make_optimisers(model)
     for layer in model.model.layers if use_compile else []:
         layer.compile(dynamic=False)
-    started, step, progress, mean = time.time(), 0, 0.0, None
+    hybrid = not isinstance(model, Pocket)
+    started, step, tokens, progress, mean = time.process_time(), 0, 0, 0.0, None
+    spent = lambda: (time.process_time() - started) / 60 / torch.get_num_threads()
     while progress < 1:
         long = progress >= LONG_FROM
         length = LONG_ROW if long else SHORT_ROW
-        ids = rows.batch(TOKENS_PER_STEP // length, length)
+        if hybrid and progress >= LONGEST_FROM:
+            length = LONGEST_ROW
+        ids = rows.batch(max(1, TOKENS_PER_STEP // length), length)
         with torch.autocast("cpu", dtype=torch.bfloat16):
             logits = model(ids[:, :-1], long)
         loss = F.cross_entropy(logits.float().flatten(0, 1), ids[:, 1:].flatten())
-        loss.backward()
+        (loss + model.penalty() if hybrid else loss).backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         for optimiser in optimisers:
             for group in optimiser.param_groups:
                 group["lr"] = rate(progress)
             optimiser.step()
         model.zero_grad(set_to_none=True)
-        if long:
+        if long and not hybrid:
             model.clip_rows(ROW_LIMIT)
         step += 1
-        progress = max(step / steps, (time.time() - started) / (60 * minutes))
+        tokens += ids[:, 1:].numel()
+        progress = max(step / steps, spent() / minutes)
         mean = loss.item() if mean is None else 0.98 * mean + 0.02 * loss.item()
         if step % 50 == 0:
-            print(f"step {step} progress {progress:.3f} loss {mean:.3f} minutes {(time.time() - started) / 60:.1f}", flush=True)
-    return step * TOKENS_PER_STEP, (time.time() - started) / 60
+            print(f"step {step} progress {progress:.3f} loss {mean:.3f} minutes {spent():.1f}", flush=True)
+    return tokens, spent()
 
 
 @torch.no_grad()
@@ -167,14 +177,14 @@ def measure(model, ids, length=512):
     }
 
 
-def write_folder(out, tokenizer, model, held, calibration):
+def write_folder(out, tokenizer, config, weights):
     out.mkdir(parents=True, exist_ok=True)
     tokenizer.save(str(out / "tokenizer.json"))
-    weights = {name: value.detach().to(torch.float16).contiguous() for name, value in model.state_dict().items()}
+    weights = {name: value.detach().to(torch.float16).contiguous() for name, value in weights.items()}
     save_file(weights, out / "model.safetensors", metadata={"format": "pt"})
     token_settings = {
         "tokenizer_class": "PreTrainedTokenizerFast",
-        "model_max_length": CONFIG["max_position_embeddings"],
+        "model_max_length": config["max_position_embeddings"],
         "bos_token": BEGIN,
         "eos_token": END,
         "pad_token": END,
@@ -183,10 +193,8 @@ def write_folder(out, tokenizer, model, held, calibration):
         "chat_template": CHAT_TEMPLATE,
     }
     generation = {"bos_token_id": 0, "eos_token_id": 1, "pad_token_id": 1, "do_sample": False, "max_new_tokens": 128}
-    for name, value in (("config", CONFIG), ("tokenizer_config", token_settings), ("generation_config", generation)):
+    for name, value in (("config", config), ("tokenizer_config", token_settings), ("generation_config", generation)):
         (out / f"{name}.json").write_text(json.dumps(value, indent=2) + "\n", encoding="utf-8")
-    (out / "eval.txt").write_text("\n".join(held), encoding="utf-8")
-    (out / "calibration.txt").write_text("\n".join(calibration), encoding="utf-8")
 
 
 def calibration_text(tokenizer, training):
@@ -200,19 +208,38 @@ def calibration_text(tokenizer, training):
     return chosen
 
 
+def train_hybrid(args, training, held):
+    import hybrid  # Only this model needs transformers.
+
+    tokenizer = Tokenizer.from_file(str(Path(__file__).with_name("tokenizer.json")))
+    model = hybrid.Hybrid()
+    tokens, minutes = train(model, Rows(tokenizer, training), args.steps, args.minutes, False)
+    for value in model.parameters():
+        value.data = value.data.to(torch.float16).to(torch.float32)
+    write_folder(args.out, tokenizer, hybrid.CONFIG, model.weights())
+    for name in ("eval.txt", "calibration.txt"):
+        shutil.copyfile(Path(__file__).with_name(name), args.out / name)
+    print(f"{tokens} tokens in {minutes:.1f} minutes, {sum(p.numel() for p in model.parameters())} parameters")
+    hybrid.report(model, tokenizer.encode("\n".join(held), add_special_tokens=False).ids)
+
+
 def main():
     args = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     args.add_argument("--out", type=Path, required=True, help="folder to write")
     args.add_argument("--steps", type=int, default=4500, help=f"training steps of {TOKENS_PER_STEP} tokens each")
-    args.add_argument("--minutes", type=float, default=1e9, help="time limit; the learning-rate schedule is shortened to fit")
+    args.add_argument("--minutes", type=float, default=1e9, help="limit of each thread's CPU time; the schedule is shortened to fit")
     args.add_argument("--threads", type=int, default=1)
     args.add_argument("--plain", action="store_true", help="without torch.compile (needs no C++ compiler, half as fast)")
+    args.add_argument("--hybrid", action="store_true", help="train the pocket hybrid")
     args = args.parse_args()
     torch.manual_seed(SEED)
     torch.set_num_threads(args.threads)
     web, kjv = text.chapters()
     training = [c for c in web + kjv if not text.held_out(c)]
     held = [text.document(c) for c in web if text.held_out(c)]
+    if args.hybrid:
+        train_hybrid(args, training, held)
+        return
     tokenizer = train_tokenizer(text.document(c) for c in training)
     rows, model = Rows(tokenizer, training), Pocket()
     print(f"{len(rows.stream)} tokens of text, {sum(p.numel() for p in model.parameters())} parameters", flush=True)
@@ -220,7 +247,9 @@ def main():
     for value in model.parameters():
         value.data = value.data.to(torch.float16).to(torch.float32)
     calibration = calibration_text(tokenizer, [c for c in web if not text.held_out(c)])
-    write_folder(args.out, tokenizer, model, held, calibration)
+    write_folder(args.out, tokenizer, CONFIG, model.state_dict())
+    (args.out / "eval.txt").write_text("\n".join(held), encoding="utf-8")
+    (args.out / "calibration.txt").write_text("\n".join(calibration), encoding="utf-8")
     print(f"{tokens} tokens in {minutes:.1f} minutes")
     for name, part in (("eval.txt", held), ("calibration.txt", calibration)):
         ids = tokenizer.encode("\n".join(part), add_special_tokens=False).ids
