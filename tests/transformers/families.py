@@ -46,6 +46,10 @@ GEMMA4 = ALTERNATING | {"head_dim": 6, "global_head_dim": 16, "hidden_size_per_l
 GEMMA4 |= {"pad_token_id": 0}
 SIGMOID = {"n_routed_experts": 6, "num_experts_per_tok": 2, "moe_intermediate_size": 4, "first_k_dense_replace": 1}
 LATENTS = {"q_lora_rank": 12, "kv_lora_rank": 8, "qk_rope_head_dim": 6, "qk_nope_head_dim": 4, "num_key_value_heads": 2}
+HYBRID = {"head_dim": 16, "layer_types": ["linear_attention", "full_attention"], "linear_num_key_heads": 2}
+HYBRID |= {"linear_num_value_heads": 6, "linear_key_head_dim": 8, "linear_value_head_dim": 8}
+HYBRID_MOE = HYBRID | {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 4}
+HYBRID_MOE |= {"shared_expert_intermediate_size": 8}
 LONGROPE = {"type": "longrope", "short_factor": [1.0, 1.5, 2.0], "long_factor": [3.0] * 3}
 
 
@@ -73,6 +77,15 @@ FAMILIES: dict[str, list[Settings]] = {
         {"norm_topk_prob": True} | WINDOW | YARN,
     ],
     "olmoe": [{"num_experts": 4, "num_experts_per_tok": 2, "num_attention_heads": 4, "num_key_value_heads": 2}],
+    "qwen3_5_text": [
+        HYBRID,
+        {"layer_types": None, "full_attention_interval": 2, "partial_rotary_factor": 0.5, "rms_norm_eps": 0.01},
+        YARN,
+    ],
+    "qwen3_5_moe_text": [HYBRID_MOE | {"linear_num_key_heads": 3}],
+    "qwen3_5": [wrapping(HYBRID, QWEN_VISION) | {"tie_word_embeddings": True}],
+    "qwen3_5_moe": [wrapping(HYBRID_MOE, QWEN_VISION)],
+    "qwen3_next": [HYBRID_MOE, {"norm_topk_prob": False}],
     "gemma3_text": [
         GEMMA3,
         {"rope_local_base_freq": 30.0, "rope_scaling": {"rope_type": "linear", "factor": 8.0}},

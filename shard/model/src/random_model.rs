@@ -1,10 +1,11 @@
 //! Generates decoders of any shape with random weights, one segment at a time, for benchmarks such
 //! as `obelysk bench layer`.
 //!
-//! The architecture is that of Llama. A shape that the circuits do not support gives a model that
-//! fails the registration check.
+//! The architecture is that of Llama, or of one kind of layer of a hybrid. A shape that the circuits
+//! do not support gives a model that fails the registration check.
 
 mod decoder;
+mod hybrid;
 mod int16;
 
 use crate::preset::Preset;
@@ -23,6 +24,8 @@ use thiserror::Error;
 
 #[doc(hidden)]
 pub use crate::compat::random_model::*;
+#[doc(hidden)]
+pub use hybrid::Mixer;
 
 /// Name of the file that replaces the weight files of a random model. It contains `SEED_FORMAT`
 /// followed by the seed.
@@ -219,13 +222,14 @@ impl RandomModel {
                     weight_count,
                     int16::max_weight(descriptor, &name, inputs),
                 );
-                Matrix {
+                let matrix = Matrix {
                     name,
                     inputs,
                     outputs,
                     data,
                     high,
-                }
+                };
+                hybrid::arrange(descriptor, index, matrix)
             }
             _ => {
                 let mut bytes = vec![0u8; weight_count];
@@ -356,6 +360,22 @@ mod tests {
                 },
                 4,
             ));
+        }
+    }
+
+    #[test]
+    fn the_layers_of_a_hybrid_pass_the_check() {
+        let heads = crate::import::hybrid::DeltaHeads::new(2, 6, 16).unwrap();
+        let shape = Shape {
+            layers: 2,
+            ..small_shape()
+        };
+        for mixer in [Mixer::Delta, Mixer::GatedAttention] {
+            let model = RandomModel::int16(&shape, 1)
+                .with_mixer(mixer, heads)
+                .unwrap();
+            assert_eq!(model.descriptor.layer_count(), 4);
+            assert_passes_check(&model);
         }
     }
 

@@ -171,6 +171,19 @@ pub fn silu(x: f64) -> f64 {
     x / (1.0 + libm::exp(-x))
 }
 
+/// The logistic function, `1 / (1 + e^-x)`.
+pub(crate) fn sigmoid(x: f64) -> f64 {
+    1.0 / (1.0 + libm::exp(-x))
+}
+
+/// Returns the table of an output gate's sigmoid, with these numbers of fractional bits.
+pub(crate) fn sigmoid_table(f_in: i32, f_out: i32) -> Vec<i32> {
+    let entry = |y: i32| sigmoid(f64::from(y) / 2f64.powi(f_in)) * 2f64.powi(f_out);
+    (-(1 << 15)..1 << 15)
+        .map(|y| entry(y).round() as i32)
+        .collect()
+}
+
 /// GELU in its tanh form. Models that were trained with this form need it instead of the exact one.
 #[must_use]
 pub fn gelu_tanh(x: f64) -> f64 {

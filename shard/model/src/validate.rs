@@ -344,7 +344,7 @@ fn describe_config(config: &ModelConfig) -> String {
         }
         ModelConfig::Decoder(c) => format!(
             "{architecture}: {} layers, width {}, {} heads of {} ({} key heads), inner width {}, \
-             vocabulary {}{}{}",
+             vocabulary {}{}{}{}",
             c.transformer_layers(),
             c.width,
             c.heads,
@@ -352,6 +352,13 @@ fn describe_config(config: &ModelConfig) -> String {
             c.kv_heads,
             c.ffn,
             c.vocab,
+            c.extras
+                .hybrid
+                .as_ref()
+                .map_or_else(String::new, |hybrid| format!(
+                    ", the gated delta rule in {} layers",
+                    hybrid.layers.iter().filter(|&&is_delta| is_delta).count()
+                )),
             c.experts().map_or_else(String::new, |experts| format!(
                 ", {} of {} experts per token",
                 experts.active, experts.count

@@ -15,6 +15,7 @@ mod float_oracle;
 mod fp8;
 #[cfg(feature = "heavy-tests")]
 mod gguf;
+mod hybrid;
 mod import_errors;
 mod large_models;
 mod layouts;

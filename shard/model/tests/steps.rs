@@ -11,6 +11,7 @@ use obelysk_model::tiny::{self, Family, Options};
 use obelysk_model::{SegmentWeights, preset, validate};
 use obelysk_protocol::circuit::descriptor::Sections;
 use std::collections::BTreeMap;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use tempfile::TempDir;
@@ -53,23 +54,22 @@ impl ByteSource for RestrictedSource {
                 .is_none_or(|ranges| ranges.iter().any(covers)),
             "{file} at {offset}"
         );
-        out.copy_from_slice(&std::fs::read(self.folder.join(file))?[offset as usize..end as usize]);
-        Ok(())
+        std::fs::File::open(self.folder.join(file))?.read_exact_at(out, offset)
     }
 }
 
 /// All outputs of the steps for one model.
 #[derive(Default, PartialEq)]
-struct Outputs {
+pub struct Outputs {
     /// Residual stream of the calibration text at the input of each segment.
     streams: Vec<Vec<u8>>,
     summaries: Vec<Vec<u8>>,
     settings: Vec<Vec<u8>>,
-    descriptions: Vec<Vec<u8>>,
+    pub descriptions: Vec<Vec<u8>>,
     /// Residual streams of the test text at the input of each segment.
     test_streams: Vec<Vec<u8>>,
-    statistics: Vec<Vec<u8>>,
-    weights: Vec<SegmentWeights>,
+    pub statistics: Vec<Vec<u8>>,
+    pub weights: Vec<SegmentWeights>,
 }
 
 /// Runs every step on the checkpoint in `folder`, letting each read only its segment's tensors.
@@ -80,7 +80,7 @@ fn run_steps(folder: &Path) -> (Steps, Outputs) {
     )
 }
 
-fn run_plan(folder: &Path, plan: Plan) -> (Steps, Outputs) {
+pub fn run_plan(folder: &Path, plan: Plan) -> (Steps, Outputs) {
     let source = Arc::new(RestrictedSource {
         folder: folder.to_owned(),
         allowed: Mutex::new(None),

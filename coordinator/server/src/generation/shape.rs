@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use obelysk_net::service::generate::Prompt;
-use obelysk_protocol::circuit::descriptor::{Int16Model, MAX_TOKENS};
+use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, MAX_TOKENS};
 use obelysk_protocol::circuit::{Sampling, segment_count};
 use obelysk_protocol::verifier::registered::Registered;
 
@@ -231,7 +231,8 @@ fn segment_bytes(model: &Int16Model) -> Vec<u64> {
             .feed_forward_sides(layer)
             .map(|shape| WEIGHT_BYTES * shape.inputs as u64 * shape.outputs as u64);
         let feed_forward = gate * (1 + u64::from(layer.gated.is_some())) + down;
-        u64::from(layer.has_attention()) * matrix_bytes(attention_rows)
+        hybrid_bytes(model, layer)
+            + u64::from(layer.has_attention()) * matrix_bytes(attention_rows)
             + u64::from(layer.has_feed_forward()) * feed_forward
     });
     let position_rows = if model.learned_positions {
@@ -245,6 +246,18 @@ fn segment_bytes(model: &Int16Model) -> Vec<u64> {
         .chain(layers)
         .chain([matrix_bytes(model.head_outputs() as u64)])
         .collect()
+}
+
+/// Returns the size of the matrices of a layer's output gate and delta rule. Unlike those of other
+/// features, they are a large part of their slice.
+fn hybrid_bytes(model: &Int16Model, layer: &Int16Layer) -> u64 {
+    if !layer.unpack().has_output_gate() {
+        return 0;
+    }
+    let shapes = model.feature_matrices(layer).into_iter();
+    shapes
+        .map(|(_, shape)| WEIGHT_BYTES * shape.inputs as u64 * shape.outputs as u64)
+        .sum()
 }
 
 /// The reason why a model cannot complete a prompt.

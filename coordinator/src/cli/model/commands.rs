@@ -433,9 +433,12 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
         .iter()
         .filter_map(|part| part.features().slice)
         .count();
-    // A sliced layer has one slice with attention.
-    let layers =
-        descriptor.layer_count() - parts.iter().filter(|part| !part.has_attention()).count();
+    let delta_rules: Vec<_> = (parts.iter())
+        .filter_map(|part| part.features().delta_rule)
+        .collect();
+    // A sliced layer has one slice with attention or the delta rule.
+    let layers = descriptor.layer_count() + delta_rules.len()
+        - parts.iter().filter(|part| !part.has_attention()).count();
     out.json(&json!({
         "model_id": hex(&model.id), "name": name, "folder": model.path, "manifest": hex(&registered.manifest),
         "vocab": descriptor.vocab(), "positions": descriptor.positions(), "width": descriptor.width(), "heads": descriptor.heads(), "head_dim": descriptor.head_dim(),
@@ -445,6 +448,7 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
         "suite": registered.suite(), "functions": registered.tables.map(|root| hex(&root)), "roots": roots, "tokens": tokens, "security_bits": bits, "security": table(&budget),
         "hidden": registered.epoch.is_some(), "proofs_left": proofs_left, "joint_security_bits": aggregated_bits, "joint_security": table(&aggregated_budget), "fidelity": fidelity,
         "format": encode::version(descriptor), "one_answer": registered.fixes_one_answer(), "trees": trees, "groups": group_sizes,
+        "delta_rule": delta_rules.first().map(|rule| json!({ "layers": delta_rules.len(), "key_heads": rule.key_heads, "value_heads": rule.heads.len(), "head_dim": rule.head_dim })),
         "experts": experts.map(|experts| json!({ "count": experts.count, "active": experts.active })),
     }));
     out.heading(&format!("{name} ({})", model.path.display()));
@@ -471,6 +475,18 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
     );
     if slices > 0 {
         out.field("slices", format_args!("{slices} in all layers"));
+    }
+    if let Some(rule) = delta_rules.first() {
+        out.field(
+            "delta rule",
+            format_args!(
+                "in {} layers, with {} key and {} value heads of {}",
+                delta_rules.len(),
+                rule.key_heads,
+                rule.heads.len(),
+                rule.head_dim
+            ),
+        );
     }
     if let Some(experts) = experts {
         out.field(

@@ -141,9 +141,9 @@ pub enum ImportError {
     /// The architecture cannot be represented as an int8 decoder.
     #[error(
         "{0} cannot have int8 weights: int8 decoders do not support LayerNorm, position tables, \
-         ungated feed-forward blocks, experts, slices, residual multipliers or rotations that \
-         are partial or differ by layer; register it with --weights int16, or for a contract use \
-         a model of another architecture"
+         ungated feed-forward blocks, experts, slices, the delta rule, residual multipliers or \
+         rotations that are partial or differ by layer; register it with --weights int16, or for \
+         a contract use a model of another architecture"
     )]
     NotQuantisable(String),
     /// An unsupported setting would change the computed function.

@@ -1,6 +1,7 @@
 //! Defines the settings of a [`DecoderSpec`] that only newer decoder families have.
 
 use super::heads::{LatentSpec, StoredHeads};
+use super::hybrid::Hybrid;
 use super::slices::Part;
 use super::{ClampedSwiglu, DecoderSpec, ExpertConfig};
 
@@ -42,6 +43,9 @@ pub struct Extras {
     pub stored_heads: Vec<StoredHeads>,
     /// The sizes of latent attention, if the model has it.
     pub latents: Option<LatentSpec>,
+    /// The delta rule of a hybrid.
+    #[doc(hidden)]
+    pub hybrid: Option<Hybrid>,
     /// Whether each head of the values is normalised, without gains.
     pub has_value_norm: bool,
     /// Whether a stored scalar multiplies the residual stream after each layer. Needs post-norms.
@@ -64,6 +68,7 @@ impl Default for Extras {
             parts: Vec::new(),
             stored_heads: Vec::new(),
             latents: None,
+            hybrid: None,
             has_value_norm: false,
             has_layer_scalars: false,
             expert_scale: 1.0,

@@ -115,6 +115,7 @@ impl DecoderSpec {
         let inputs = self.attention_inputs() as u64;
         let latents = self.extras.latents.map_or(0, |_| inputs);
         let readers = (queries + 2 * keys).saturating_mul(inputs);
-        readers.saturating_add((queries + latents).saturating_mul(self.width as u64))
+        let gates = u64::from(self.is_hybrid()) * queries;
+        readers.saturating_add((queries + gates + latents).saturating_mul(self.width as u64))
     }
 }

@@ -20,6 +20,12 @@ pub struct Layout {
     pub dense: DenseLayout,
     /// The expert that every token uses.
     pub shared_expert: DenseLayout,
+    /// The projection whose sigmoid multiplies that expert's output, if there is one.
+    #[doc(hidden)]
+    pub shared_gate: Option<&'static str>,
+    /// Whether the delta rule's input projections are two tensors, grouped by key head.
+    #[doc(hidden)]
+    pub has_fused_delta: bool,
     /// The module that scores the experts.
     pub router: &'static str,
     /// The routed experts.
@@ -36,6 +42,8 @@ impl Layout {
         inner_norms: ["post_attention", "pre_feedforward", "post_feedforward"],
         dense: DenseLayout::named("mlp"),
         shared_expert: DenseLayout::named("mlp.shared_experts"),
+        shared_gate: None,
+        has_fused_delta: false,
         router: "mlp.gate",
         experts: ExpertLayout::Separate(DenseLayout::named("mlp.experts")),
     };

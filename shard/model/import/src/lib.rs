@@ -27,6 +27,8 @@ pub mod fetch;
 mod fields;
 mod files;
 pub mod heads;
+#[doc(hidden)]
+pub mod hybrid;
 pub mod layout;
 pub mod multimodal;
 pub mod names;

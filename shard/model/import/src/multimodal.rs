@@ -51,6 +51,8 @@ const WRAPPERS: &[Wrapper] = &[
         ..Wrapper::new("gemma4_unified", "Gemma4Unified", "gemma4_unified_text")
     },
     Wrapper::new("llama4", "Llama4", "llama4_text"),
+    Wrapper::new("qwen3_5", "Qwen3_5", "qwen3_5_text"),
+    Wrapper::new("qwen3_5_moe", "Qwen3_5Moe", "qwen3_5_moe_text"),
     Wrapper {
         is_generic: true,
         tied: true,

@@ -2,7 +2,7 @@
 //! block's inner channels. The slices then are the layers of the [`DecoderSpec`], so nothing ever
 //! loads a whole transformer layer.
 
-use super::{DecoderSpec, ImportError};
+use super::{DecoderSpec, ExpertConfig, ImportError};
 use obelysk_protocol::circuit::descriptor::Slice;
 use obelysk_protocol::circuit::encode::MAX_LAYERS;
 use std::ops::Range;
@@ -10,11 +10,14 @@ use std::ops::Range;
 /// Smallest step in which inner channels are cut. Narrower slices would shrink the tiles of the
 /// whole weight commitment.
 pub(super) const MIN_CHANNELS: usize = 16;
+/// The mixture that stands for a shared expert with a gate. The sigmoid of a logit is its softmax
+/// against a logit of zero, which belongs to a second expert whose weights are all zero.
+const GATED_SHARED_EXPERT: ExpertConfig = ExpertConfig::new(2, 2, true);
 
 /// A block of a transformer layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Block {
-    /// Self-attention.
+    /// Self-attention, or the delta rule in its place.
     Attention,
     /// A feed-forward block without experts.
     Dense,
@@ -76,6 +79,7 @@ impl DecoderSpec {
     #[must_use]
     pub fn slice(&self, l: usize) -> Option<Slice> {
         self.part(l).map(|part| match part.block {
+            Block::Attention if self.delta_heads_of(part.layer).is_some() => Slice::Delta,
             Block::Attention => Slice::Attention,
             block => Slice::FeedForward {
                 inner: part.channels.len() as u32,
@@ -87,13 +91,13 @@ impl DecoderSpec {
     /// Returns whether layer `l` has attention.
     #[must_use]
     pub fn has_attention(&self, l: usize) -> bool {
-        !matches!(self.slice(l), Some(Slice::FeedForward { .. }))
+        matches!(self.slice(l), None | Some(Slice::Attention))
     }
 
     /// Returns whether layer `l` has a feed-forward block, or a slice of one.
     #[must_use]
     pub fn has_feed_forward(&self, l: usize) -> bool {
-        self.slice(l) != Some(Slice::Attention)
+        matches!(self.slice(l), None | Some(Slice::FeedForward { .. }))
     }
 
     /// Returns whether layer `l` reads the same normalised stream as the layer before it.
@@ -117,14 +121,14 @@ impl DecoderSpec {
         let Some(part) = self.part(l) else {
             return config;
         };
-        let has_attention = part.block == Block::Attention;
-        if !has_attention {
+        let has_attention = self.has_attention(l);
+        if self.has_feed_forward(l) {
             config.ffn = part.channels.len();
         }
         let is_rotated = self.layer_rope(l) == self.rope;
         config.qk_norm &= has_attention && (is_rotated || !self.layout().qk_norm_follows_rotation);
         config.extras.latents = self.extras.latents.filter(|_| has_attention);
-        config.extras.experts = self.experts().filter(|_| part.block == Block::Experts);
+        config.extras.experts = self.experts_of(part.block);
         config.extras.has_sinks &= has_attention;
         config
     }
@@ -137,7 +141,8 @@ impl DecoderSpec {
 
     /// Returns the model with slices of at most `max_weights` weights, or with whole layers if they
     /// are no larger. Attention and 16 inner channels are never split, and so may exceed the limit.
-    /// A model with shared experts, or with dense layers among sparse ones, is always sliced.
+    /// Hybrids, and models with shared experts or with dense layers among sparse ones, are always
+    /// sliced.
     ///
     /// # Errors
     /// Fails if layers above the limit cannot be sliced, or if there would be too many slices.
@@ -149,7 +154,7 @@ impl DecoderSpec {
             .collect();
         let mut layers = blocks.chunk_by(|a, b| a.layer == b.layer);
         let is_dense = |part: &Part| matches!(part.block, Block::Dense | Block::SharedExpert);
-        let is_mixed = self.experts().is_some() && blocks.iter().any(is_dense);
+        let is_mixed = self.is_hybrid() || self.experts().is_some() && blocks.iter().any(is_dense);
         if !is_mixed && layers.all(|layer| self.total_weights(layer) <= max_weights) {
             return Ok(self.with_parts(Vec::new()));
         }
@@ -182,6 +187,15 @@ impl DecoderSpec {
             .filter(|part| part.block != Block::Attention)
     }
 
+    /// Returns the mixture that computes a block, if one does.
+    fn experts_of(&self, block: Block) -> Option<ExpertConfig> {
+        match block {
+            Block::Experts => self.experts(),
+            Block::SharedExpert => self.layout().shared_gate.map(|_| GATED_SHARED_EXPERT),
+            Block::Attention | Block::Dense => None,
+        }
+    }
+
     fn layer_parts(&self, l: usize) -> Vec<Part> {
         if let Some(part) = self.part(l) {
             return vec![part];
@@ -196,7 +210,10 @@ impl DecoderSpec {
     fn total_weights(&self, parts: &[Part]) -> u64 {
         let weights = parts
             .iter()
-            .map(|part| self.block_weights(part.block, part.channels.len()));
+            .map(|part| match self.delta_heads_of(part.layer) {
+                Some(heads) if part.block == Block::Attention => heads.weights(self.width),
+                _ => self.block_weights(part.block, part.channels.len()),
+            });
         weights.fold(0, u64::saturating_add)
     }
 
@@ -206,7 +223,7 @@ impl DecoderSpec {
             (Block::Attention, _) => return self.attention_weights(),
             // Each expert also has a row in the router.
             (Block::Experts, Some(experts)) => experts.count as u64 * (dense + 1),
-            _ => dense,
+            _ => (self.experts_of(block)).map_or(dense, |gated| gated.count as u64 * (dense + 1)),
         };
         rows.saturating_mul(self.width as u64)
     }
@@ -251,8 +268,12 @@ impl DecoderSpec {
 
     /// Returns the model with these slices as its layers, or with whole layers if there are none.
     pub(super) fn with_parts(&self, parts: Vec<Part>) -> Self {
-        let attention_layers = (0..self.layers).filter(|&l| self.has_attention(l));
-        let mut windows: Vec<_> = attention_layers
+        let is_first = |&l: &usize| {
+            self.part(l)
+                .is_none_or(|part| part.block == Block::Attention)
+        };
+        let mut windows: Vec<_> = (0..self.layers)
+            .filter(is_first)
             .map(|l| self.windows.get(l).copied().flatten())
             .collect();
         if !parts.is_empty() {

@@ -5,18 +5,8 @@ use super::ImportError;
 use super::error::{quote, unsupported_file};
 use super::fields::Fields;
 
-const QWEN3_NEXT: &[&str] = &["qwen3_next", "qwen3_5", "qwen3_5_moe"];
-
 /// Each missing operator, with the model types that need it. `_text` may follow a type.
 const MISSING: &[(&str, &[&str])] = &[
-    ("linear attention by the gated delta rule", QWEN3_NEXT),
-    ("a causal convolution", QWEN3_NEXT),
-    ("a gated norm", QWEN3_NEXT),
-    ("a gate on attention's output", QWEN3_NEXT),
-    (
-        "shared experts with a gate",
-        &["qwen2_moe", "qwen3_next", "qwen3_5_moe"],
-    ),
     (
         "Mamba layers",
         &["granitemoehybrid", "jamba", "nemotron_h", "falcon_h1"],

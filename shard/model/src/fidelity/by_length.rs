@@ -11,7 +11,7 @@ use crate::graph::FloatError;
 use crate::graph::decoder::FloatDecoder;
 use crate::graph::decoder_forward as float;
 use crate::infer::InferError;
-use crate::infer::int16::{self as integer, LayerState, LogitCap, row_range};
+use crate::infer::int16::{self as integer, LayerState, LogitCap, padded_rows, row_range};
 use crate::store::StoreError;
 use crate::weights::SegmentWeights;
 use crate::{StoredModel, WeightSource as _};
@@ -85,7 +85,7 @@ pub fn measure(
     let descriptor = descriptor.ok_or(LengthError::OtherModel)?;
     let windows = windows(ids.len());
     let embedding = model.segment(0)?;
-    let start = |is_fine: bool| IntegerRun::new(descriptor, is_fine, &embedding, ids, &windows);
+    let start = |is_fine: bool| IntegerRun::new(descriptor, is_fine, &embedding, ids);
     let mut runs = [start(false)?, start(true)?];
     for layer in 0..descriptor.layers.len() {
         let weights = model.segment(layer + 1)?;
@@ -100,7 +100,7 @@ pub fn measure(
     let float_run = float_run.transpose().map_err(FidelityError::from)?;
     let head = model.segment(descriptor.layers.len() + 1)?;
     let compare = |window: &Range<usize>| -> Result<LengthFidelity, FidelityError> {
-        let [standard, fine] = runs.each_ref().map(|run| run.logits(&head, window));
+        let [standard, fine] = runs.each_ref().map(|run| run.logits(&head, ids, window));
         let (standard, fine) = (standard?, fine?);
         let reference = match &float_run {
             Some(run) => run.logits(window)?,
@@ -148,7 +148,8 @@ impl Part {
     }
 }
 
-/// The integer model's pass over the text, in parts of which each window is one.
+/// The integer model's pass over the text, in parts of [`WINDOW_ROWS`] rows. They begin where a chunk
+/// of the delta rule does, because a recurrent state can be handed on nowhere else.
 struct IntegerRun {
     descriptor: Int16Model,
     parts: Vec<Part>,
@@ -160,25 +161,22 @@ impl IntegerRun {
         is_fine: bool,
         embedding: &SegmentWeights,
         ids: &[u32],
-        windows: &[Range<usize>],
     ) -> Result<Self, FidelityError> {
         let mut descriptor = descriptor.clone();
         descriptor.set_fine_attention(is_fine);
-        let mut parts: Vec<Part> = Vec::new();
-        for window in windows {
-            let done = parts.last().map_or(0, |part| part.rows.end);
-            let before = (done..window.start).step_by(WINDOW_ROWS);
-            let before = before.map(|first| first..window.start.min(first + WINDOW_ROWS));
-            for rows in before.chain([window.clone()]) {
-                let mut part = Part {
-                    input: StreamPair::input(&ids[rows.start..=rows.end]),
-                    prefix: Prefix::new(ids[..rows.start].to_vec(), rows.start as u32 + 1),
-                    state: Vec::new(),
-                    rows,
-                };
-                part.state = integer::embed_text(&descriptor, embedding, part.text())?.x;
-                parts.push(part);
-            }
+        let mut parts = Vec::new();
+        let all_rows = ids.len() - 1;
+        for first in (0..all_rows).step_by(WINDOW_ROWS) {
+            let rows = first..all_rows.min(first + WINDOW_ROWS);
+            let mut part = Part {
+                input: StreamPair::input(&ids[rows.start..=rows.end]),
+                // All but the text's first token count as the answer.
+                prefix: Prefix::new(ids[..first].to_vec(), 1),
+                state: Vec::new(),
+                rows,
+            };
+            part.state = integer::embed_text(&descriptor, embedding, part.text())?.x;
+            parts.push(part);
         }
         Ok(Self { descriptor, parts })
     }
@@ -204,12 +202,21 @@ impl IntegerRun {
     fn logits(
         &self,
         head: &SegmentWeights,
+        ids: &[u32],
         window: &Range<usize>,
     ) -> Result<Logits<'_>, FidelityError> {
-        let part = self.parts.iter().find(|part| part.rows == *window);
-        let part = part.ok_or(FidelityError::Empty)?;
-        let mut sums =
-            integer::head_accumulators(&self.descriptor, head, &part.state, &part.input)?;
+        let input = StreamPair::input(&ids[window.start..=window.end]);
+        let rows = padded_rows(&input);
+        let mut state = vec![0; self.descriptor.width as usize * rows];
+        for (column, row) in window.clone().enumerate() {
+            let part = &self.parts[row / WINDOW_ROWS];
+            let values = part.state[row - part.rows.start..].iter();
+            let cells = state[column..].iter_mut().step_by(rows);
+            for (cell, &value) in cells.zip(values.step_by(padded_rows(&part.input))) {
+                *cell = value;
+            }
+        }
+        let mut sums = integer::head_accumulators(&self.descriptor, head, &state, &input)?;
         let cap = LogitCap::new(&self.descriptor);
         sums.iter_mut().for_each(|sum| *sum = cap.apply(*sum));
         Ok(Logits {

@@ -9,6 +9,7 @@
 mod feed_forward;
 mod feed_forward_layout;
 mod heads;
+mod hybrid;
 mod latents;
 mod layer_scalars;
 mod layout;
@@ -20,6 +21,8 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 pub use layout::{DecoderLayerTensors, TensorRef};
+
+pub(crate) use hybrid::FloatDelta;
 
 #[doc(hidden)]
 pub use crate::compat::graph_decoder::*;
@@ -78,6 +81,10 @@ pub struct FloatLayer {
     pub post_ffn_norm: Option<Vec<f32>>,
     /// Projection to the latents, `[latents, d]`, or empty. `q`, `k` and `v` then read the latents.
     pub latents: Vec<f32>,
+    /// In a hybrid, the projection to the gates on the inputs of `o`, with a row for each.
+    pub(crate) output_gate: Vec<f32>,
+    /// In a delta slice, what replaces `q`, `k` and `v`.
+    pub(crate) delta: Option<FloatDelta>,
     /// With sigmoid routing, each expert's bias in the ranking.
     pub choice_bias: Vec<f32>,
     pub(crate) stream: StreamScaling,
@@ -254,9 +261,14 @@ impl FloatDecoder {
         let config = &self.config.layer_config(i);
         let mut weights = if config.has_attention(i) {
             self.read_attention(layer)?
+        } else if let Some(heads) = config.delta_heads(i) {
+            self.read_delta(i, heads)?
         } else {
             FloatLayer::default()
         };
+        if config.has_gated_attention(i) {
+            weights.separate_output_gate(config);
+        }
         if let Some(spec) = config.extras.latents {
             self.read_latents(i, spec, &mut weights)?;
         }
@@ -280,6 +292,7 @@ impl FloatDecoder {
         if let Some(sinks) = self.read_optional(&layout::sinks(config, i))? {
             weights.gate_bias.get_or_insert_default().extend(sinks);
         }
+        self.read_shared_gate(i, &mut weights)?;
         weights.fold_multipliers(config, i);
         Ok(weights)
     }
@@ -307,6 +320,7 @@ impl FloatDecoder {
     fn layer_parts(&self, l: usize) -> Vec<TensorRef> {
         let layer = &self.layers[l];
         let mut parts = Vec::from_iter(layout::sinks(&self.config, l));
+        parts.extend(hybrid::locate(&self.config, l, layer));
         if self.config.has_attention(l) {
             parts.extend(layer.attention().cloned());
             if let Some(spec) = self.config.extras.latents {
@@ -512,6 +526,9 @@ impl FloatDecoder {
     /// Returns whether `name` belongs to a layer for multi-token prediction. Such a layer follows
     /// the last one and only drafts tokens, so `transformers` ignores it too.
     fn is_draft_tensor(&self, name: &str) -> bool {
+        if self.config.is_hybrid() && name.starts_with("mtp.") {
+            return true;
+        }
         let index = name
             .strip_prefix("model.layers.")
             .and_then(|rest| rest.split('.').next()?.parse().ok());

@@ -6,13 +6,14 @@
 //! outside the vocabulary and more tokens than positions are rejected.
 
 use super::attention::causal_attention;
-use super::decoder::{FloatDecoder, FloatLayer};
+use super::decoder::{FloatDecoder, FloatDelta, FloatLayer};
+use super::delta::DeltaRanges;
 use super::experts::{self, Routed};
 use super::float::FloatError;
 use super::matmul::PackedMatrix;
 use crate::import::heads::LatentSpec;
 use crate::import::{DecoderSpec, HiddenAct, ImportError};
-use crate::tables::gelu;
+use crate::tables::{gelu, sigmoid};
 use crate::vector::exp_in_place;
 use obelysk_parallel::prelude::*;
 use std::f64::consts::FRAC_2_PI;
@@ -46,7 +47,8 @@ pub enum Stage {
     Q,
     /// Keys after norm and rotation.
     K,
-    /// Attention-weighted sum of the values; `heads * head_dim`.
+    /// Attention-weighted sum of the values; `heads * head_dim`. In a hybrid, this or the delta
+    /// rule's output, times the output gate.
     Mix,
     /// Output projection of attention; `d`.
     AttnOut,
@@ -188,10 +190,14 @@ fn stream_after_attention(
     tokens: usize,
     observe: &mut dyn FnMut(Stage, &[f32]),
 ) -> Vec<f32> {
-    if !config.has_attention(l) {
+    let branch = if let Some(delta) = &weights.delta {
+        let (mix, _) = delta_mix(config, weights, delta, state, tokens);
+        project_mix(weights, &mix, tokens, observe)
+    } else if config.has_attention(l) {
+        attention_block(config, l, weights, state, tokens, observe)
+    } else {
         return state[..config.width * tokens].to_vec();
-    }
-    let branch = attention_block(config, l, weights, state, tokens, observe);
+    };
     state.iter().zip(&branch).map(|(a, b)| a + b).collect()
 }
 
@@ -371,25 +377,58 @@ fn check_token_count(config: &DecoderSpec, tokens: usize) -> Result<(), FloatErr
 }
 
 /// Returns attention's output projection, given the rotated queries and keys, and the values.
+/// `gates` has the inputs of an output gate's sigmoid, or nothing.
 pub(crate) fn attention_output(
     config: &DecoderSpec,
     l: usize,
     weights: &FloatLayer,
     qkv: [&[f32]; 3],
+    gates: &[f32],
     tokens: usize,
     observe: &mut dyn FnMut(Stage, &[f32]),
 ) -> Vec<f32> {
-    let mix = causal_attention(
+    let mut mix = causal_attention(
         config,
         config.windows[l],
         weights.sinks(config),
         qkv,
         tokens,
     );
-    observe(Stage::Mix, &mix);
-    let out = PackedMatrix::new(&mix, tokens).apply_weights(&weights.o, weights.o_bias.as_deref());
+    for (y, &gate) in mix.iter_mut().zip(gates) {
+        *y *= sigmoid(gate.into()) as f32;
+    }
+    project_mix(weights, &mix, tokens, observe)
+}
+
+/// Applies the output projection.
+fn project_mix(
+    weights: &FloatLayer,
+    mix: &[f32],
+    tokens: usize,
+    observe: &mut dyn FnMut(Stage, &[f32]),
+) -> Vec<f32> {
+    observe(Stage::Mix, mix);
+    let out = PackedMatrix::new(mix, tokens).apply_weights(&weights.o, weights.o_bias.as_deref());
     observe(Stage::AttnOut, &out);
     out
+}
+
+/// Returns the input of a delta slice's output projection, and the ranges of the values before it.
+pub(crate) fn delta_mix(
+    config: &DecoderSpec,
+    weights: &FloatLayer,
+    delta: &FloatDelta,
+    x: &[f32],
+    tokens: usize,
+) -> (Vec<f32>, DeltaRanges) {
+    let eps = weights.stream.norm_eps(config);
+    let normed = norm(config, eps, x, &weights.attn_norm, None, tokens);
+    let packed = PackedMatrix::new(&normed, tokens);
+    let (mut mix, ranges) = delta.run(&packed, config.norm_eps, tokens);
+    let mut gates = packed.apply_weights(&weights.output_gate, None);
+    activate_all(HiddenAct::Silu, &mut gates);
+    mix.iter_mut().zip(&gates).for_each(|(y, gate)| *y *= gate);
+    (mix, ranges)
 }
 
 /// Returns what attention adds to the stream `x`.
@@ -411,6 +450,7 @@ pub(crate) fn attention_block(
     );
     observe(Stage::AttnNorm, &normed);
     let mut packed = PackedMatrix::new(&normed, tokens);
+    let gates = packed.apply_weights(&weights.output_gate, None);
     if let Some(spec) = config.extras.latents {
         let mut latents = packed.apply_weights(&weights.latents, None);
         for part in &spec.shape().parts()[..2] {
@@ -447,7 +487,7 @@ pub(crate) fn attention_block(
         tokens,
     );
     observe(Stage::K, &k);
-    let mut out = attention_output(config, l, weights, [&q, &k, &v], tokens, observe);
+    let mut out = attention_output(config, l, weights, [&q, &k, &v], &gates, tokens, observe);
     if let Some(gain) = &weights.post_attn_norm {
         out = norm(config, config.norm_eps, &out, gain, None, tokens);
         observe(Stage::PostAttnNorm, &out);

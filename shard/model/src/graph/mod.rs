@@ -9,6 +9,7 @@ mod attention;
 mod bert;
 pub mod decoder;
 pub mod decoder_forward;
+pub(crate) mod delta;
 pub mod experts;
 mod float;
 mod matmul;

@@ -26,6 +26,8 @@ pub use tensors::{FloatTensor, TensorStore};
 
 #[doc(hidden)]
 pub use crate::compat::import::*;
+#[doc(hidden)]
+pub use obelysk_import::hybrid;
 
 pub(crate) use obelysk_import::{
     ExpertGroups, encoders, heads, layout, read_config_and_tokenizer, slices,

@@ -80,11 +80,16 @@ pub(super) fn max_weight(descriptor: &Int16Model, name: &str, inputs: usize) -> 
     let bound = match name {
         // The product of a query's and a key's norms stays below 2.4e8.
         "q" | "k" => (2.4e8 / (inputs * f64::from(descriptor.head_dim))).sqrt(),
-        // The L2 norm of a row stays below 2^15, and that of a row of the head below 2^14.
-        "v" | "gate" | "up" => 31_900.0 / inputs.sqrt(),
-        "head" => 15_900.0 / inputs.sqrt(),
+        // The L2 norm of a row stays below 2^15, and that of the head or of a delta slice's gates
+        // below 2^14.
+        "v" | "gate" | "up" | "delta.qkv" | "output.gate" => 31_900.0 / inputs.sqrt(),
+        "head" | "delta.gates" => 15_900.0 / inputs.sqrt(),
+        // The magnitudes of four taps sum to less than 2^14.
+        "delta.taps" => 4000.0,
+        // Gains below 2^13 keep the same product of norms.
+        "q.gain" | "k.gain" => 7500.0,
         // Sums over the low bits of all inputs stay below 2^30.
-        "o" => 1.2e7 / inputs,
+        "o" | "delta.o" => 1.2e7 / inputs,
         "down" => 3.2e6 / inputs,
         _ => f64::from(MAX_INT16_WEIGHT),
     };

@@ -88,7 +88,8 @@ pub(crate) fn step_memory_bytes(
     let active_channels = int16::distinct_layers(config)
         .filter(|&index| config.has_feed_forward(index))
         .map(|index| config.layer_config(index))
-        .map(|layer| layer.ffn * layer.experts().map_or(1, |experts| experts.active));
+        .map(|layer| layer.ffn * layer.experts().map_or(1, |experts| experts.active))
+        .chain((config.extras.hybrid.iter()).map(|hybrid| hybrid.heads.projected_channels()));
     let [width, ffn, vocab, chunk_tokens] = [
         max_state_width(config),
         active_channels.fold(0, usize::max),

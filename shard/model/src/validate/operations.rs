@@ -2,7 +2,7 @@
 
 use crate::weights::segment_shapes;
 use obelysk_protocol::circuit::continued::Text;
-use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, Slice};
+use obelysk_protocol::circuit::descriptor::{DeltaRule, Descriptor, Int16Model};
 use obelysk_protocol::circuit::int16::IndexedScores;
 use obelysk_protocol::circuit::padded::announced_class;
 use obelysk_protocol::circuit::{Circuit, Pass, PublicInput};
@@ -296,7 +296,11 @@ impl SegmentKind {
 /// to, in all heads.
 fn score_count(model: &Int16Model, pass: &Pass, rows: Range<usize>) -> usize {
     let layer = &model.layers[pass.layer];
-    if matches!(layer.features().slice, Some(Slice::FeedForward { .. })) {
+    if let Some(rule) = layer.features().delta_rule {
+        // A row meets the keys of its chunk. Each row of the state then costs about as much as a key.
+        return rows.len() * rule.heads.len() * (DeltaRule::CHUNK + rule.head_dim as usize);
+    }
+    if !layer.has_attention() {
         return 0;
     }
     let max_keys = match layer.window {

@@ -6,7 +6,9 @@ use crate::bounds;
 use crate::import::{DecoderSpec, EncoderConfig, HiddenAct, ImportError, ModelConfig};
 use crate::preset::Preset;
 use crate::quantise::{QuantiseOptions, decoder, int16};
-use crate::tables::{gate_table, gelu, gelu_table, gelu_tanh, score_cap_table, silu};
+use crate::tables::{
+    gate_table, gelu, gelu_table, gelu_tanh, score_cap_table, sigmoid_table, silu,
+};
 use obelysk_protocol::circuit::descriptor::{
     Accumulated, Branch, BranchNorm, Decoder, DecoderLayer, Descriptor, EmbedSpec, Encoder,
     Experts, Head, HeadNorm, Int16Head, Int16Layer, Int16Model, Latents, LayerFeatures, LayerSpec,
@@ -24,6 +26,8 @@ const SCORE_CAP: SoftCap = SoftCap::new(50 << (10 + SCORE_SHIFT), u64::MAX - u64
 const PRESET_POSITIONS: usize = 4096;
 /// Fraction bits of the activation function's input and output in an int16 decoder.
 const ACTIVATION_FRACTION: i32 = 12;
+/// Fraction bits of the sigmoid that gates attention. They leave room for the widest mix.
+const SIGMOID_FRACTION: i32 = 10;
 
 /// Returns the outline of the model that registration produces with the default weight format. It
 /// has a single layer, since all layers have the same size, unless the model is sliced: then it has
@@ -237,7 +241,11 @@ fn int16_model(config: &DecoderSpec) -> Int16Model {
         1
     };
     descriptor.layers = vec![layer; count];
+    let sigmoid = sigmoid_table(ACTIVATION_FRACTION, SIGMOID_FRACTION);
     for (l, layer) in descriptor.layers.iter_mut().enumerate() {
+        if config.has_gated_attention(l) {
+            layer.activation.clone_from(&sigmoid);
+        }
         layer.set_features(&layer_features(&config.layer_config(l), l));
     }
     descriptor.head = Int16Head {
@@ -253,6 +261,8 @@ fn layer_features(config: &DecoderSpec, l: usize) -> LayerFeatures {
     let eps = norm().eps;
     let mut features = LayerFeatures::default();
     features.slice = config.slice(l);
+    features.delta_rule = config.delta_heads(l).map(int16::placeholder_rule);
+    features.output_gate = config.has_gated_attention(l);
     if config.has_sinks() {
         features.sinks = vec![0; config.heads];
     }

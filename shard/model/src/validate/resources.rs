@@ -196,7 +196,7 @@ struct PassKind {
     blocks: Range<usize>,
     slice: Option<Slice>,
     window: u32,
-    has_experts: bool,
+    experts: Option<u32>,
     has_qk_norm: bool,
     hands_on_norm: bool,
 }
@@ -233,7 +233,7 @@ impl<'a> Estimator<'a> {
             blocks: pass.blocks,
             slice: features.slice,
             window: layer.window,
-            has_experts: features.experts.is_some(),
+            experts: features.experts.map(|experts| experts.count),
             has_qk_norm: features.qk_norm.is_some(),
             hands_on_norm: model.shares_norm(pass.layer + 1),
         })

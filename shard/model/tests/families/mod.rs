@@ -12,11 +12,11 @@ use tempfile::TempDir;
 
 /// Equivalent forms of a `config.json`, a text, and its last token's logits in `transformers`.
 #[derive(Deserialize)]
-struct Case {
-    weights: String,
-    configs: Vec<Value>,
-    ids: Vec<u32>,
-    logits: Vec<f32>,
+pub struct Case {
+    pub weights: String,
+    pub configs: Vec<Value>,
+    pub ids: Vec<u32>,
+    pub logits: Vec<f32>,
 }
 
 pub fn write_model(variant: Variant) -> TempDir {
@@ -172,7 +172,7 @@ fn unsupported_families_are_refused_from_their_config_alone() {
             json!({ "model_type": "llama4", "vision_config": {} }),
             "text_config",
         ),
-        (json!({ "model_type": "qwen2_moe" }), "shared experts"),
+        (json!({ "model_type": "qwen3_next" }), "2 to 256 experts"),
         (
             json!({ "model_type": "olmoe", "num_experts_per_tok": 17 }),
             "at most 16",
@@ -188,7 +188,7 @@ fn a_refusal_lists_everything_that_is_missing() {
     let folder = tempfile::tempdir().unwrap();
     let gemma = json!({ "num_kv_shared_layers": 4, "enable_moe_block": true });
     let kimi = json!({ "model_type": "deepseek_v3", "n_routed_experts": 384, "q_lora_rank": null });
-    let qwen = json!({ "model_type": "qwen3_5_text" });
+    let qwen = json!({ "num_experts": 512, "linear_conv_kernel_dim": 2, "attention_bias": true });
     for (mut config, phrases) in [
         (
             json!({ "model_type": "gemma4", "text_config": gemma }),
@@ -196,8 +196,8 @@ fn a_refusal_lists_everything_that_is_missing() {
         ),
         (kimi, ["3 unsupported settings", "2 to 256", "q_lora_rank"]),
         (
-            json!({ "model_type": "qwen3_5", "text_config": qwen, "vision_config": {} }),
-            ["linear attention", "convolution", "a gate on attention"],
+            json!({ "model_type": "qwen3_5_moe", "text_config": qwen, "vision_config": {} }),
+            ["2 to 256", "convolution", "biases in attention"],
         ),
     ] {
         config["quantization_config"] = json!({ "quant_method": "awq" });

@@ -3,6 +3,7 @@
 use crate::cli::args::{CodewordStorage, Weights, parse_text_length, parse_token_count};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
+use obelysk_model::import::hybrid::DeltaHeads;
 use std::ffi::OsStr;
 use std::path::PathBuf;
 
@@ -226,6 +227,13 @@ pub struct LayerArgs {
     /// can have 32,768 tokens [default: standard].
     #[arg(long, value_enum, conflicts_with_all = ["device", "estimate", "peer"])]
     pub attention: Option<obelysk_sdk::Attention>,
+    /// Give each layer this part of a hybrid such as Qwen3.5 in place of plain attention. Needs
+    /// `--weights int16`, and makes fine attention the default.
+    #[arg(long, value_enum, conflicts_with_all = ["device", "estimate", "peer"])]
+    pub hybrid: Option<HybridLayer>,
+    /// The hybrid's delta rule, as key_heads,value_heads,head_dim.
+    #[arg(long, value_name = "HEADS", default_value = "16,48,128", requires = "hybrid", value_parser = parse_delta_heads)]
+    pub delta_heads: DeltaHeads,
     /// Layer counts to benchmark, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "1", value_parser = clap::value_parser!(u32).range(1..=128))]
     pub layers: Vec<u32>,
@@ -265,6 +273,27 @@ pub struct LayerArgs {
     /// Number of runs per binary; the median is reported [default: 3].
     #[arg(long, requires = "peer", value_parser = clap::value_parser!(u32).range(1..=100))]
     pub runs: Option<u32>,
+}
+
+/// A kind of layer of a hybrid.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum HybridLayer {
+    /// The gated delta rule.
+    Delta,
+    /// Attention with a gate on its output.
+    Attention,
+}
+
+fn parse_delta_heads(text: &str) -> Result<DeltaHeads, &'static str> {
+    let numbers: Option<Vec<usize>> = text.split(',').map(|n| n.trim().parse().ok()).collect();
+    let heads = match numbers.as_deref() {
+        Some(&[key_heads, value_heads, dim]) => DeltaHeads::new(key_heads, value_heads, dim),
+        _ => None,
+    };
+    heads.ok_or(
+        "give the key heads, a small multiple of them, and 8, 16, 32, 64 or 128 channels, such as \
+         16,48,128",
+    )
 }
 
 impl LayerArgs {

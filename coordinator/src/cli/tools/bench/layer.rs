@@ -6,7 +6,7 @@
 //! many times a proof reads the weights, and how that read rate compares with plain memory
 //! bandwidth.
 
-use super::args::LayerArgs;
+use super::args::{HybridLayer, LayerArgs};
 use super::continued::{self, ContinuedRow};
 use super::layout;
 use super::{Model, Row, bytes_per_weight, measure, measure_peak_rates, on_threads, print_row};
@@ -14,7 +14,7 @@ use crate::cli::args::Weights;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
-use obelysk_model::random_model::{RandomModel, Shape};
+use obelysk_model::random_model::{Mixer, RandomModel, Shape};
 use obelysk_model::{StoredModel, WeightSource as _, store};
 use obelysk_node::usage;
 use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
@@ -92,7 +92,12 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
             ));
         }
     }
-    let is_fine = args.attention == Some(Attention::Fine);
+    if args.hybrid.is_some() && matches!(args.weights, Weights::Int8) {
+        return Err(Failure::input(
+            "a hybrid has no int8 form: add --weights int16",
+        ));
+    }
+    let is_fine = attention(args) == Some(Attention::Fine);
     let is_long = args.tokens.iter().any(|&tokens| tokens > MAX_LONG_TOKENS);
     if is_long && !(is_fine && args.inherited_tokens.is_some()) {
         return Err(Failure::input(format!(
@@ -144,6 +149,11 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Returns the requested attention, or the one that a hybrid gets by default.
+fn attention(args: &LayerArgs) -> Option<Attention> {
+    args.attention.or(args.hybrid.map(|_| Attention::Fine))
+}
+
 /// Builds the random model to benchmark, with a context that holds the longest text.
 pub(super) fn random_model(shape: &Shape, args: &LayerArgs) -> RandomModel {
     let longest = args.tokens.iter().max().map_or(0, |&tokens| tokens as u32);
@@ -171,7 +181,14 @@ fn measure_model(
         "generating {} layers of random weights",
         shape.layers
     ));
-    let source = random_model(shape, args);
+    let mut source = random_model(shape, args);
+    if let Some(kind) = args.hybrid {
+        let mixer = match kind {
+            HybridLayer::Delta => Mixer::Delta,
+            HybridLayer::Attention => Mixer::GatedAttention,
+        };
+        source = (source.with_mixer(mixer, args.delta_heads)).code(Code::Internal)?;
+    }
     store::save(&source, dir.path())?;
     if args.attention.is_some() && source.descriptor().int16().is_some() {
         // Layer features need registration format 3. Both kinds get it, so that they compare fairly.
@@ -181,7 +198,7 @@ fn measure_model(
     }
     spinner.finish_and_clear();
     let options = args.layout().options().codewords(args.codewords.into());
-    let options = options.attention(args.attention);
+    let options = options.attention(attention(args));
     let start = Instant::now();
     let folder = layout::register(out, home, &options, dir.path())?;
     let register_seconds = start.elapsed().as_secs_f64();

@@ -11,6 +11,8 @@ use tokenizers::ModelWrapper;
 
 /// The regular expression with which the Qwen2 class splits a text.
 pub const QWEN2_PATTERN: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
+/// That of the Qwen3.5 class, which keeps combining marks with their letters.
+const QWEN3_5_PATTERN: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?[\p{L}\p{M}]+|\p{N}| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 const END_OF_TEXT: &str = "<|endoftext|>";
 /// SentencePiece's replacement for a space.
 pub const SPACE_MARKER: &str = "▁";
@@ -45,6 +47,7 @@ pub(super) enum TokenizerClass {
     Gpt2,
     GptNeoX,
     Qwen2,
+    Qwen3_5,
     Llama,
     Gemma,
 }
@@ -67,6 +70,12 @@ impl TokenizerClass {
             (Some("roberta"), _) if name.is_none_or(|name| name.starts_with("Roberta")) => {
                 Self::Roberta
             }
+            // As above, only these model types know this name.
+            (Some("qwen3_5" | "qwen3_5_text" | "qwen3_5_moe" | "qwen3_5_moe_text"), _)
+                if name.is_none_or(|name| name.starts_with("Qwen3_5")) =>
+            {
+                Self::Qwen3_5
+            }
             (_, Some(class)) if has_custom_code => class,
             // transformers 5 forces its Qwen2 class even on a publisher who declares that the file
             // is to be used as it is.
@@ -74,6 +83,8 @@ impl TokenizerClass {
             // These model types override the declared class.
             (Some(name), _) if ALWAYS_GENERIC.contains(&name) => Self::Generic,
             (Some("qwen2"), _) => Self::Qwen2,
+            (Some("qwen3_5" | "qwen3_5_moe" | "qwen3_5_moe_text"), _) => Self::Qwen3_5,
+            (Some("qwen3_next"), None) => Self::Qwen2,
             (_, Some(class)) => class,
             (Some("qwen3" | "qwen3_moe" | "qwen2_vl" | "qwen2_5_vl" | "qwen3_vl"), None) => {
                 Self::Qwen2
@@ -106,7 +117,9 @@ impl TokenizerClass {
         match self {
             Self::Generic => true,
             Self::Bert => matches!(model, ModelWrapper::WordPiece(_)),
-            Self::Roberta | Self::Gpt2 | Self::GptNeoX | Self::Qwen2 => is_bpe && is_byte_level,
+            Self::Roberta | Self::Gpt2 | Self::GptNeoX | Self::Qwen2 | Self::Qwen3_5 => {
+                is_bpe && is_byte_level
+            }
             Self::Llama | Self::Gemma => is_bpe && !is_byte_level,
         }
     }
@@ -140,7 +153,7 @@ impl TokenizerClass {
                 ("unk_token", END_OF_TEXT),
                 ("pad_token", "<|padding|>"),
             ],
-            Self::Qwen2 => &[
+            Self::Qwen2 | Self::Qwen3_5 => &[
                 ("eos_token", END_OF_TEXT),
                 ("unk_token", END_OF_TEXT),
                 ("pad_token", END_OF_TEXT),
@@ -193,8 +206,13 @@ impl TokenizerClass {
                 file.set_part("normalizer", &json!({ "type": "NFC" }));
                 file.set_part("pre_tokenizer", &byte_level(true));
             }
-            Self::Qwen2 => {
-                let split = json!({ "type": "Split", "pattern": { "Regex": QWEN2_PATTERN }, "behavior": "Isolated", "invert": false });
+            Self::Qwen2 | Self::Qwen3_5 => {
+                let pattern = if self == Self::Qwen2 {
+                    QWEN2_PATTERN
+                } else {
+                    QWEN3_5_PATTERN
+                };
+                let split = json!({ "type": "Split", "pattern": { "Regex": pattern }, "behavior": "Isolated", "invert": false });
                 file.set_part("normalizer", &json!({ "type": "NFC" }));
                 file.set_part(
                     "pre_tokenizer",

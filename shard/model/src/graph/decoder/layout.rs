@@ -152,6 +152,9 @@ pub(super) fn layer(config: &DecoderSpec, l: usize, tensors: &TensorStore) -> De
     dense
         .o_bias
         .take_if(|bias| !config.has_sinks() && !tensors.contains(&bias.name));
+    if config.has_gated_attention(l) {
+        super::hybrid::locate_gated_queries(&mut dense);
+    }
     if let Some(spec) = config.extras.latents {
         super::latents::locate_heads(config, l, spec, &mut dense);
     }

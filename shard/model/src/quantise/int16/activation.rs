@@ -6,9 +6,9 @@ use crate::tables::{gelu, gelu_tanh, silu};
 /// Number of activation table entries on each side of zero.
 pub(super) const HALF_TABLE: i32 = 1 << 15;
 /// Largest entry of a gated block's table, whose product with a 16-bit value must fit 31 bits.
-const MAX_GATED_ENTRY: f64 = 32_700.0;
+pub(super) const MAX_GATED_ENTRY: f64 = 32_700.0;
 /// Largest ratio of the input's unit to the table's. Differences of neighbours must fit 8 bits.
-const MAX_REFINEMENT: f64 = 64.0;
+pub(super) const MAX_REFINEMENT: f64 = 64.0;
 
 /// The real-valued activation at every table entry, with bounds on its magnitude.
 pub(super) struct ActivationCurve {
@@ -27,8 +27,13 @@ impl ActivationCurve {
         };
         let swiglu = config.clamped_swiglu();
         let activation = |x: f64| swiglu.map_or_else(|| plain(x), |swiglu| swiglu.gate(x));
+        Self::of_function(|x| activation(x).clamp(-clamp, clamp), unit)
+    }
+
+    /// Evaluates any function at input steps of `unit`.
+    pub fn of_function(function: impl Fn(f64) -> f64, unit: f64) -> Self {
         let values: Vec<f64> = (-HALF_TABLE..HALF_TABLE)
-            .map(|y| activation(f64::from(y) * unit).clamp(-clamp, clamp))
+            .map(|y| function(f64::from(y) * unit))
             .collect();
         let middle = HALF_TABLE as usize;
         let mut max_magnitudes = vec![0f64; middle + 1];

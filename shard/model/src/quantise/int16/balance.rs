@@ -2,7 +2,7 @@
 //! one scale, which its longest row sets, so one outlying row would cost all others their
 //! precision. The norms' gains must already be folded into the matrices.
 
-use crate::graph::decoder::FloatLayer;
+use crate::graph::decoder::{FloatDelta, FloatLayer};
 use crate::import::DecoderSpec;
 use obelysk_parallel::prelude::*;
 
@@ -35,6 +35,14 @@ pub(super) fn balance_attention(config: &DecoderSpec, layer: &mut FloatLayer) {
         .map(|channel| 1.0 / factors[key_channel(config, channel)])
         .collect();
     scale_inputs(&mut layer.o, &inverses);
+}
+
+/// Gives all rows of the delta rule's projection one length, which each channel's taps undo.
+pub(super) fn balance_convolution(config: &DecoderSpec, delta: &mut FloatDelta) {
+    let factors = equalising_factors(&delta.qkv, None, config.width);
+    scale_outputs(&mut delta.qkv, None, &factors);
+    let inverses: Vec<f32> = factors.iter().map(|factor| 1.0 / factor).collect();
+    scale_outputs(&mut delta.taps, None, &inverses);
 }
 
 /// Balances the up projection against the down projection. A clamp ties all rows to one unit.

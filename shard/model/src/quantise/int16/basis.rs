@@ -3,7 +3,7 @@
 //! An RMSNorm without a gain commutes with every orthogonal transform. So once the gains are folded
 //! into the matrices, rotating all that reads or writes the stream leaves the logits unchanged.
 
-use super::balance::{balance_attention, balance_feed_forward, scale_inputs};
+use super::balance::{balance_attention, balance_convolution, balance_feed_forward, scale_inputs};
 use super::rotation::Rotation;
 use crate::graph::decoder::{FloatDecoder, FloatLayer};
 use crate::import::{DecoderSpec, ImportError};
@@ -75,7 +75,12 @@ impl FloatModel<'_> {
             } else {
                 self.rotate_readers(
                     &mut layer.attn_norm,
-                    [&mut layer.q, &mut layer.k, &mut layer.v],
+                    [
+                        &mut layer.q,
+                        &mut layer.k,
+                        &mut layer.v,
+                        &mut layer.output_gate,
+                    ],
                 );
             }
             self.rotate_writers(
@@ -86,6 +91,14 @@ impl FloatModel<'_> {
                     .chain([&mut layer.o[..]]),
             );
             balance_attention(config, &mut layer);
+        }
+        if let Some(delta) = &mut layer.delta {
+            self.rotate_readers(
+                &mut layer.attn_norm,
+                [&mut delta.qkv, &mut delta.gates, &mut layer.output_gate],
+            );
+            self.rotate_writers(std::iter::once(&mut layer.o[..]));
+            balance_convolution(config, delta);
         }
         if config.has_feed_forward(index) {
             self.rotate_readers(&mut layer.ffn_norm, [&mut layer.gate, &mut layer.up]);

@@ -6,8 +6,9 @@ use super::block_feedback::BlockFeedback;
 use super::experts::ExpertInputs;
 use super::post_norm::BranchOutput;
 use super::scan::{LayerCalibration, ResidualStreams, stream_stats};
-use crate::graph::decoder::FloatLayer;
+use crate::graph::decoder::{FloatDelta, FloatLayer};
 use crate::graph::decoder_forward::{self, Stage, branch_inputs};
+use crate::graph::delta::DeltaRanges;
 
 /// The statistics of a layer's inner values. The default has no error feedback.
 #[derive(Default)]
@@ -16,6 +17,7 @@ pub(super) struct Observations {
     pub branch_outputs: [BranchOutput; 2],
     /// Error feedback for queries and keys, unless they are rounded to nearest.
     pub query_key_feedback: Option<BlockFeedback>,
+    pub delta: DeltaRanges,
     pub o_feedback: BlockFeedback,
     /// One entry for each expert.
     pub down_feedback: Vec<BlockFeedback>,
@@ -31,6 +33,9 @@ impl Observations {
         calibration: &LayerCalibration,
     ) -> Self {
         let config = &float.graph.config.layer_config(index);
+        if let Some(delta) = &layer.delta {
+            return Self::of_delta(float, layer, delta, input, &calibration.token_weights[0]);
+        }
         let mut out = Self::default();
         let mut expert_inputs = config
             .experts()
@@ -80,6 +85,25 @@ impl Observations {
                 )],
             };
         }
+        out
+    }
+
+    fn of_delta(
+        float: FloatModel<'_>,
+        layer: &FloatLayer,
+        delta: &FloatDelta,
+        input: &ResidualStreams,
+        token_weights: &[Vec<f64>],
+    ) -> Self {
+        let config = &float.graph.config;
+        let mut out = Self::default();
+        let mut mixes = Vec::new();
+        for (x, weights) in input.iter().zip(token_weights) {
+            let (mix, ranges) = decoder_forward::delta_mix(config, layer, delta, x, weights.len());
+            out.delta.include(&ranges);
+            mixes.push(mix);
+        }
+        out.o_feedback = BlockFeedback::new(&mixes, token_weights, float.damping());
         out
     }
 }

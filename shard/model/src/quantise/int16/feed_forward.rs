@@ -28,15 +28,15 @@ use obelysk_protocol::circuit::int16::READER_TOP;
 /// have 21 bits, and differences between neighbours have 8.
 const MAX_EXTRA_TABLE_BITS: i32 = 5;
 /// Allowed numbers of bits dropped from the gated product.
-const PRODUCT_SHIFTS: std::ops::RangeInclusive<u8> = 1..=14;
+pub(super) const PRODUCT_SHIFTS: std::ops::RangeInclusive<u8> = 1..=14;
 /// Minimum number of the gated product's bits covered by its shift and its low limb together,
 /// because the high limb has 16 bits.
-const MIN_PRODUCT_LOW_BITS: u8 = 15;
+pub(super) const MIN_PRODUCT_LOW_BITS: u8 = 15;
 /// Minimum ratio of a clamped table's limit to the largest activation observed in calibration.
 const CLAMP_HEADROOM: f64 = 4.0;
 /// Number of table units per octave that refined rounding tries. They let the down projection's
 /// scale approach its bound.
-const UNITS_PER_OCTAVE: u8 = 4;
+pub(super) const UNITS_PER_OCTAVE: u8 = 4;
 /// Accumulator limit of experts with biases, which are rounded to `2^15` and stored as weights.
 const BIASED_EXPERT_TOP: i64 = (MAX_INT16_WEIGHT as i64) << 15;
 

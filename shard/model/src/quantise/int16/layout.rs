@@ -3,6 +3,8 @@
 
 use super::super::decoder::{radians_to_turns, row_log};
 use super::super::{NormSpec, QuantiseOptions};
+use super::delta::{placeholder_rule, stored_weights};
+use crate::import::hybrid::DeltaHeads;
 use crate::import::{DecoderSpec, ExpertConfig};
 use crate::weights::int16_segment_shapes;
 use obelysk_protocol::circuit::descriptor::{
@@ -57,11 +59,29 @@ pub(crate) fn initial_descriptor(config: &DecoderSpec, options: &QuantiseOptions
     if config.experts().is_some() && options.tile_n_log.is_none() {
         descriptor.tile_n_log = descriptor.tile_n_log.min(MAX_ROUTER_TILE_LOG);
     }
+    if let Some(hybrid) = &config.extras.hybrid {
+        fit_tiles_to_delta(&mut descriptor, hybrid.heads, options);
+    }
     if super::first_feature(config).is_some() {
         with_one_witness(descriptor)
     } else {
         descriptor
     }
+}
+
+/// Shrinks the default tiles until they divide the matrices of a delta slice. Its gates repeat to
+/// fill a tile, like a router's outputs.
+pub(crate) fn fit_tiles_to_delta(
+    descriptor: &mut Int16Model,
+    heads: DeltaHeads,
+    options: &QuantiseOptions,
+) {
+    let block_log = placeholder_rule(heads).value_blocks().log as u8;
+    let inputs_log = heads.value_channels().trailing_zeros() as u8;
+    let tile_k_log = descriptor.tile_k_log.min(inputs_log);
+    let tile_n_log = (descriptor.tile_n_log.min(block_log)).min(MAX_ROUTER_TILE_LOG);
+    descriptor.tile_k_log = options.tile_k_log.unwrap_or(tile_k_log);
+    descriptor.tile_n_log = options.tile_n_log.unwrap_or(tile_n_log);
 }
 
 /// Returns indices that cover every shape of a layer. Only slices differ in shape.
@@ -110,6 +130,9 @@ pub(crate) fn stored_layer_weights(
     descriptor: &Int16Model,
     index: usize,
 ) -> usize {
+    if let Some(heads) = config.delta_heads(index) {
+        return stored_weights(descriptor, heads);
+    }
     let config = &config.layer_config(index);
     let gains = |projections: [Bias; 2]| -> usize {
         let sides = projections.map(|projection| descriptor.bias_sides(projection));
@@ -139,6 +162,9 @@ pub(crate) fn stored_layer_weights(
 
 /// Returns the number of weights in a layer's projections, with the padding between experts.
 fn projection_weights(layer: &DecoderSpec, descriptor: &Int16Model, index: usize) -> usize {
+    if let Some(heads) = layer.delta_heads(index) {
+        return heads.weights(layer.width) as usize;
+    }
     let feed_forward = feed_forward_weights(descriptor, layer.ffn, layer.gated, layer.experts());
     usize::from(layer.has_attention(index)) * layer.attention_weights() as usize
         + usize::from(layer.has_feed_forward(index)) * feed_forward

@@ -13,6 +13,7 @@ mod balance;
 mod basis;
 mod block_feedback;
 mod calibration;
+mod delta;
 mod embedding_and_head;
 mod experts;
 mod feed_forward;
@@ -21,6 +22,7 @@ mod latents;
 mod layout;
 mod logit_cap;
 mod normed_projection;
+mod output_gate;
 mod post_norm;
 mod qk_norm;
 mod rotation;
@@ -46,9 +48,11 @@ use obelysk_protocol::circuit::descriptor::{
 use obelysk_protocol::circuit::encode::ACTIVATION_ROWS;
 
 pub(crate) use basis::{FloatModel, is_refined, obstacle_to_rotation};
+pub(crate) use delta::placeholder_rule;
 pub(crate) use embedding_and_head::{quantise_embedding, quantise_head};
 pub(crate) use layout::{
-    choose_commitment_layout, distinct_layers, initial_descriptor, stored_layer_weights,
+    choose_commitment_layout, distinct_layers, fit_tiles_to_delta, initial_descriptor,
+    stored_layer_weights,
 };
 pub(crate) use logit_cap::{proved_logit_cap, set_logit_cap};
 pub(crate) use rotation::Rotation;
@@ -216,7 +220,9 @@ pub(crate) fn check_can_hide(
         return Ok(());
     }
     let has_biases = config.layer_norm || config.qkv_bias || config.inner_bias;
-    let reason = if config.has_sinks()
+    let reason = if config.is_hybrid() {
+        "a model with the gated delta rule cannot have hidden weights: remove --hidden"
+    } else if config.has_sinks()
         || config
             .experts()
             .is_some_and(|experts| experts.has_biases || experts.sigmoid_groups.is_some())
@@ -233,6 +239,7 @@ pub(crate) fn check_can_hide(
 /// Names an operation for which the model's int16 decoder needs layer features, if there is one.
 pub(crate) fn first_feature(config: &DecoderSpec) -> Option<&'static str> {
     [
+        (config.is_hybrid(), "the gated delta rule"),
         (config.experts().is_some(), "a mixture of experts"),
         (config.is_sliced(), "sliced layers"),
         (config.has_sinks(), "attention sinks"),
@@ -328,6 +335,9 @@ impl LayerContext<'_> {
         &self,
         scales: StreamScales,
     ) -> Result<(Int16Layer, SegmentWeights), QuantiseError> {
+        if self.has_output_gate() {
+            return self.quantise_gated_slice(scales);
+        }
         let stream = scales.format;
         let mut spec = self.blank_layer(scales);
         let mut features = LayerFeatures::default();

@@ -74,8 +74,15 @@ pub(super) fn soften(
         );
         for candidate in &mut candidates {
             let [q, k] = [&q, &k].map(|values| candidate.round(config, values));
-            let found =
-                attention_output(config, index, layer, [&q, &k, &v], tokens, &mut |_, _| ());
+            let found = attention_output(
+                config,
+                index,
+                layer,
+                [&q, &k, &v],
+                &[],
+                tokens,
+                &mut |_, _| (),
+            );
             for ((found, exact), weight) in found.iter().zip(&exact).zip(weights.iter().cycle()) {
                 candidate.error += weight * f64::from(found - exact).powi(2);
             }

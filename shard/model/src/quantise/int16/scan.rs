@@ -149,6 +149,10 @@ pub(crate) fn scan_layer(
     };
     scan.supported_formats = match context.post_norms() {
         Some(norms) => norms.map(|norm| norm.supported_formats()),
+        None if context.has_output_gate() => [
+            context.gated_output_formats(),
+            StreamFormatSet::from_predicate(|_| true),
+        ],
         None => [
             config
                 .has_attention(layer_index)
