@@ -157,6 +157,10 @@ pub struct DemoArgs {
     /// Prompt to complete, or sentence to embed [default: an example that suits the model].
     #[arg(long)]
     pub text: Option<String>,
+    /// Prove a text in two steps, of which the second covers only its new tokens. The built-in
+    /// model is then registered in the default format, as `pocket-int16`.
+    #[arg(long, conflicts_with = "mode")]
+    pub continued: bool,
     /// Maximum number of tokens to generate.
     #[arg(long, default_value_t = 16)]
     pub max_tokens: usize,
@@ -296,6 +300,8 @@ pub enum ModelCommand {
         /// A folder with config.json, a GGUF or ONNX file, or any source that `model fetch`
         /// accepts.
         source: String,
+        #[command(flatten)]
+        base: crate::cli::model::register::BaseArgs,
         /// Folder to create.
         #[arg(long)]
         out: PathBuf,
@@ -321,6 +327,11 @@ pub enum ModelCommand {
         /// layer features, such as experts].
         #[arg(long, value_enum)]
         precision: Option<crate::cli::model::register::Precision>,
+        /// If an int16 decoder diverges by more than 0.001 nats, try the finer values of --basis and
+        /// --precision, and keep the best. It may change the model id [default: only for families that
+        /// were added after release 0.2.1].
+        #[arg(long)]
+        try_finer: bool,
         /// Cut each layer of an int16 decoder into slices of at most N weights, so that no machine
         /// needs a whole layer. It changes the model id [default: 1073741824].
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
@@ -396,9 +407,11 @@ pub enum ModelCommand {
 /// Arguments of `model register`.
 #[derive(Debug, Args)]
 pub struct RegisterArgs {
-    /// A preset name, a folder with a float or integer model, a GGUF or ONNX file, or any
-    /// source that `model fetch` accepts.
+    /// A preset name, a folder with a float or integer model or a LoRA adapter, a GGUF or ONNX
+    /// file, or any source that `model fetch` accepts.
     pub source: String,
+    #[command(flatten)]
+    pub base: crate::cli::model::register::BaseArgs,
     /// Name to register under: letters, digits, `-`, `_` and `.` [default: the preset's name].
     #[arg(long)]
     pub name: Option<String>,
@@ -443,8 +456,14 @@ pub struct RegisterArgs {
     /// layer features, such as experts].
     #[arg(long, value_enum)]
     pub precision: Option<crate::cli::model::register::Precision>,
+    /// If an int16 decoder diverges by more than 0.001 nats, try the finer values of --basis and
+    /// --precision, and keep the best. It may change the model id [default: only for families that
+    /// were added after release 0.2.1].
+    #[arg(long)]
+    pub try_finer: bool,
     /// Precision of an int16 decoder's attention weights. Choose fine for texts beyond 4,096 tokens.
-    /// It changes the model id [default: standard].
+    /// It changes the model id [default: standard, but fine where possible for families that were
+    /// added after release 0.2.1].
     #[arg(long, value_enum)]
     pub attention: Option<obelysk_sdk::Attention>,
     /// Cut each layer of an int16 decoder into slices of at most N weights, so that no machine

@@ -3,11 +3,14 @@
 //! different nodes must agree on the result of each task.
 
 use crate::checkpoint_server::{COMMIT, CheckpointServer};
+use crate::model_formats::write_case;
 use crate::nodes::{Running, token};
-use crate::registering::{break_quantisation_of_layer_1, long_test_text, write_checkpoint};
+use crate::registering::{
+    break_quantisation_of_layer_1, long_test_text, overwrite_tensor, register, write_checkpoint,
+};
 use crate::stand_in::stand_in;
 use crate::toy::{RunOutput, TestHome};
-use obelysk_model::tiny::{self, Family, Options};
+use obelysk_model::tiny::{self, Family, Options, WeightFormat};
 use obelysk_test_driver::{Counts, Setting};
 use obelysk_test_support::bucket::{BUCKET, BucketServer, KEY_ID, SECRET};
 use serde_json::Value;
@@ -267,6 +270,35 @@ fn assert_stderr_contains(output: &RunOutput, phrases: &[&str]) {
 }
 
 #[test]
+#[ignore = "long: registers on a cluster from other formats"]
+fn nodes_dequantise_packed_integers_and_refuse_an_adapter() {
+    let cluster = Cluster::start();
+    let _node = cluster.start_node("only", None, &[]);
+    let folder = format!("buckets/{BUCKET}/packed");
+    for name in ["gptq_act_order", "packed_mixed"] {
+        write_case(&cluster.sandbox, "quantised", name, &folder);
+        let server = CheckpointServer::start(&cluster.sandbox.path(&folder));
+        let url = format!("{}/folder", server.url());
+        let result = cluster
+            .register(&url, &["--trust-nodes", "--replace"])
+            .expect(0);
+        let local = cluster
+            .sandbox
+            .run(&["model", "register", &folder, "--name", name, "--json"]);
+        assert_eq!(
+            result.json()["model_id"],
+            local.expect(0).json()["model_id"]
+        );
+    }
+    write_case(&cluster.sandbox, "quantised", "lora", "base");
+    let server = CheckpointServer::start(&cluster.sandbox.path("adapter"));
+    let refused = cluster
+        .register(&format!("{}/folder", server.url()), &[])
+        .expect(2);
+    assert_stderr_contains(&refused, &["holds an adapter", "without --coordinator"]);
+}
+
+#[test]
 #[ignore = "long: registers on a cluster with another option"]
 fn nodes_register_in_either_format() {
     let cluster = Cluster::start();
@@ -350,6 +382,7 @@ fn nodes_give_a_sliced_mixture_of_experts_its_local_id() {
 #[ignore = "long: the journeys cover its main path"]
 fn nodes_give_gemma4_and_deepseek_their_local_ids() {
     assert_nodes_give_the_local_id(tiny::Variant::Gemma4, "--slice-weights=1000000");
+    assert_nodes_give_the_local_id(tiny::Variant::Gemma4Moe, "--slice-weights=1000000");
     assert_nodes_give_the_local_id(tiny::Variant::DeepSeekV3, "--slice-weights=16000");
 }
 
@@ -1042,4 +1075,32 @@ fn unsupported_cluster_registrations_are_refused_before_any_work() {
             &["ignores byte ranges", "supports Range requests"],
         );
     }
+}
+
+#[test]
+fn nodes_choose_the_finer_options_and_suppress_tokens_as_one_machine_does() {
+    let options = Options {
+        layers: 1,
+        stored: WeightFormat::F32,
+        ..Options::for_family(Family::Llama)
+    };
+    let cluster = Cluster::start_with(Family::Llama, options);
+    let sandbox = &cluster.sandbox;
+    let folder = format!("buckets/{BUCKET}/tiny");
+    std::os::unix::fs::symlink(sandbox.path(&folder), sandbox.path("float")).unwrap();
+    overwrite_tensor(sandbox, "model.embed_tokens.weight", &[300.0]);
+    let settings = br#"{ "eos_token_id": 4, "suppress_tokens": [0, 70] }"#;
+    sandbox.write("float/generation_config.json", settings);
+    let server = cluster.start_mirror();
+    let _node = cluster.start_node("node", None, &[]);
+    let source = format!("{}/folder", server.url());
+    let published = cluster
+        .register(&source, &["--try-finer", "--trust-nodes"])
+        .expect(0);
+    assert_stderr_contains(
+        &published,
+        &["keeping --basis rotated", "never be generated"],
+    );
+    let local = register(sandbox, "local", &["--try-finer"]).expect(0);
+    assert_eq!(published.json()["model_id"], local.json()["model_id"]);
 }

@@ -25,6 +25,7 @@ mod continued;
 mod conversations;
 mod credentials;
 mod decoding;
+mod demo;
 mod determinism;
 mod doctor_full;
 mod embedding_settings;
@@ -40,6 +41,7 @@ mod first_contact;
 mod fleets;
 mod gaps;
 mod generation;
+mod generation_settings;
 #[path = "../../../tests/golden/golden.rs"]
 mod golden;
 mod gpu_diagnostics;

@@ -13,6 +13,7 @@ mod fetch_hub;
 #[cfg(feature = "heavy-tests")]
 mod float_oracle;
 mod fp8;
+mod generation_settings;
 #[cfg(feature = "heavy-tests")]
 mod gguf;
 mod hybrid;
@@ -27,10 +28,12 @@ mod onnx;
 mod presets;
 mod published;
 mod quantise_int16;
+mod quantised;
 mod real_weights;
 #[cfg(feature = "heavy-tests")]
 mod reference;
 mod sentence;
+mod served_models;
 mod slices;
 mod steps;
 mod tokenizer;

@@ -39,6 +39,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             GENERATION,
             ("Served answers", "completion-ids completion logprobs"),
             ("Continued proofs", "continuable continue link-tokens"),
+            ("Special proofs", "for hide draft ids-out"),
             DEVICE,
             CLUSTER,
         ],
@@ -148,8 +149,8 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             DEVICE,
             (
                 "Advanced",
-                "weights basis precision attention slice-weights accept-low-fidelity suite \
-                 hidden security groups",
+                "weights basis precision try-finer attention slice-weights accept-low-fidelity \
+                 suite hidden security groups",
             ),
         ],
     ),

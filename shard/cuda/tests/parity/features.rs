@@ -206,6 +206,17 @@ fn latents_and_sigmoid_routing_match_the_cpu() {
     );
 }
 
+#[test]
+fn dense_block_beside_experts_matches_the_cpu() {
+    let Some(host) = host() else { return };
+    let shape = Int16Toy {
+        width: 24,
+        ..Int16Toy::default()
+    };
+    let model = model_with(shape, &[toy::dense_block_features()]);
+    assert_layers_match(&CudaBackend::new(host), &model, &[(3, 2)]);
+}
+
 /// Checks slices, with sinks and every kind of experts, and a router whose logits are all equal,
 /// before a clipped activation.
 pub fn slices<D: Device>(backend: &CudaBackend<D>) {
@@ -226,7 +237,7 @@ pub fn slices<D: Device>(backend: &CudaBackend<D>) {
     assert_layers_match(backend, &model, &[(2, 1)]);
 }
 
-/// Checks a head with capped logits and sampling noise.
+/// Checks a head with capped logits, suppressed tokens and sampling noise.
 pub fn capped_head<D: Device>(backend: &CudaBackend<D>) {
     let shape = Int16Toy {
         fraction: Some(19),
@@ -235,6 +246,7 @@ pub fn capped_head<D: Device>(backend: &CudaBackend<D>) {
     };
     let mut features = LayerFeatures::default();
     features.logit_cap = toy::all_features(&shape).score_cap;
+    features.suppressed_tokens = vec![0, 7, 300];
     let model = model_with(shape, &[features]);
     let input = input_with_lengths(&model, &[(2, 66)]);
     Int16Job::new(&model, input, None).assert_matches_cpu(backend, &[2]);

@@ -2,6 +2,7 @@
 
 use super::heads::{LatentSpec, StoredHeads};
 use super::hybrid::Hybrid;
+use super::layout::ExpertLayout;
 use super::slices::Part;
 use super::{ClampedSwiglu, DecoderSpec, ExpertConfig};
 
@@ -33,6 +34,14 @@ pub struct Extras {
     pub second_rope: Option<SecondRope>,
     /// See [`DecoderSpec::has_sinks`].
     pub has_sinks: bool,
+    /// Whether only the layers with a window have those sinks.
+    pub(crate) sinks_need_window: bool,
+    /// Factor on the values of attention.
+    #[doc(hidden)]
+    pub value_scale: f64,
+    /// How each transformer layer stores its experts. Empty if all do so as the family's layout says.
+    #[doc(hidden)]
+    pub stored_experts: Vec<ExpertLayout>,
     /// See [`DecoderSpec::clamped_swiglu`].
     pub clamped_swiglu: Option<ClampedSwiglu>,
     /// See [`DecoderSpec::bias_channel`].
@@ -52,6 +61,9 @@ pub struct Extras {
     pub has_layer_scalars: bool,
     /// Factor on the outputs of the routed experts.
     pub expert_scale: f64,
+    /// The inner width of a dense block beside each layer's experts. Needs post-norms.
+    #[doc(hidden)]
+    pub dense_block: Option<usize>,
 }
 
 impl Default for Extras {
@@ -63,6 +75,9 @@ impl Default for Extras {
             logit_scale: 1.0,
             second_rope: None,
             has_sinks: false,
+            sinks_need_window: false,
+            value_scale: 1.0,
+            stored_experts: Vec::new(),
             clamped_swiglu: None,
             bias_channel: None,
             parts: Vec::new(),
@@ -72,6 +87,7 @@ impl Default for Extras {
             has_value_norm: false,
             has_layer_scalars: false,
             expert_scale: 1.0,
+            dense_block: None,
         }
     }
 }
@@ -84,10 +100,30 @@ impl DecoderSpec {
         self.extras.experts
     }
 
+    /// Returns the configuration of a model that has only the dense block, without the experts
+    /// beside it. A model without such a block stays as it is.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn dense_block_config(&self) -> Self {
+        let mut config = self.clone();
+        if let Some(inner) = config.extras.dense_block.take() {
+            config.ffn = inner;
+            config.extras.experts = None;
+        }
+        config
+    }
+
     /// Returns whether each head's softmax has an attention sink: a learned logit without a value.
     #[must_use]
     pub fn has_sinks(&self) -> bool {
         self.extras.has_sinks
+    }
+
+    /// Returns whether layer `l` has attention with sinks.
+    #[doc(hidden)]
+    pub fn layer_has_sinks(&self, l: usize) -> bool {
+        let has_window = matches!(self.windows.get(l), Some(Some(_)));
+        self.has_sinks() && self.has_attention(l) && (has_window || !self.extras.sinks_need_window)
     }
 
     /// Returns the experts' activation, if it replaces [`activation`](Self::activation).

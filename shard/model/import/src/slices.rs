@@ -118,6 +118,7 @@ impl DecoderSpec {
     #[must_use]
     pub fn layer_config(&self, l: usize) -> Self {
         let mut config = self.clone();
+        config.extras.has_sinks = self.layer_has_sinks(l);
         let Some(part) = self.part(l) else {
             return config;
         };
@@ -129,7 +130,6 @@ impl DecoderSpec {
         config.qk_norm &= has_attention && (is_rotated || !self.layout().qk_norm_follows_rotation);
         config.extras.latents = self.extras.latents.filter(|_| has_attention);
         config.extras.experts = self.experts_of(part.block);
-        config.extras.has_sinks &= has_attention;
         config
     }
 
@@ -222,7 +222,9 @@ impl DecoderSpec {
         let rows = match (block, self.experts()) {
             (Block::Attention, _) => return self.attention_weights(),
             // Each expert also has a row in the router.
-            (Block::Experts, Some(experts)) => experts.count as u64 * (dense + 1),
+            (Block::Experts, Some(experts)) => {
+                experts.count as u64 * (dense + 1) + 3 * self.extras.dense_block.unwrap_or(0) as u64
+            }
             _ => (self.experts_of(block)).map_or(dense, |gated| gated.count as u64 * (dense + 1)),
         };
         rows.saturating_mul(self.width as u64)

@@ -20,7 +20,7 @@ use crate::wide;
 use gains::{checked_gains, max_normed_score};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{
-    Bias, Int16Model, LayerParams, NormSpec, ResidualProjection,
+    Bias, DenseBlock, Int16Model, LayerParams, NormSpec, ResidualProjection,
 };
 use obelysk_protocol::circuit::encode::{MAX_CHANNELS, MAX_LAYERS, MAX_NAME, MAX_VOCAB};
 use obelysk_protocol::circuit::int16::{
@@ -128,10 +128,19 @@ pub(crate) fn check_segment_numbered(
                 descriptor.width as usize,
                 descriptor.vocab as usize,
             )?;
+            let biases = hidden_biases.hidden_or(Bias::Head, &descriptor.head.bias);
+            for id in descriptor.suppressed_tokens() {
+                // Its logit must be exactly that of a padding token.
+                let id = id as usize;
+                let weights = int16_row(matrix, id).into_iter().map(i64::from);
+                let values = weights.chain(biases.get(id).map(|&bias| bias.into()));
+                let largest = values.map(i64::abs).max().unwrap_or(0);
+                check_bound("a suppressed token of the head", id, largest, 0)?;
+            }
             check_norm_reader(
                 "head",
                 matrix,
-                hidden_biases.hidden_or(Bias::Head, &descriptor.head.bias),
+                biases,
                 (descriptor.logit_cap()).map_or(logit_bound(descriptor.has_one_witness()), |_| {
                     CAPPED_LOGIT_BOUND
                 }),
@@ -260,6 +269,14 @@ fn check_layer(
     }
     for (norm, kind) in features.post_norms.iter().flatten().zip(POST) {
         checked_gains(descriptor, at, layer_matrices, kind, norm.eps)?;
+    }
+    if let Some((block, dense)) = features.dense_block.as_ref().zip(layer.dense_block()) {
+        for (kind, eps) in DenseBlock::GAINS.into_iter().zip(block.eps) {
+            checked_gains(descriptor, at, layer_matrices, kind, eps)?;
+        }
+        let matrices = layer_matrices.dense_block();
+        let at = format!("{at} dense");
+        check_layer(descriptor, &dense, &matrices, hidden_biases, &at)?;
     }
     if let Some(spec) = features.experts {
         return experts::check_experts(descriptor, at, layer, spec, layer_matrices);

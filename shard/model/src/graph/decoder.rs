@@ -6,6 +6,7 @@
 //! name, shape and dtype, and rejects unused tensors. Values are read layer by layer, so only one
 //! layer is in memory at a time.
 
+mod dense_block;
 mod feed_forward;
 mod feed_forward_layout;
 mod heads;
@@ -13,13 +14,16 @@ mod hybrid;
 mod latents;
 mod layer_scalars;
 mod layout;
+mod spellings;
 
 use crate::import::{ByteRange, DecoderSpec, ImportError, ImportedModel, ModelConfig, TensorStore};
+use dense_block::DenseBlockTensors;
 use feed_forward_layout::FeedForwardTensors;
 use layer_scalars::StreamScaling;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+pub(crate) use dense_block::FloatDenseBlock;
 pub use layout::{DecoderLayerTensors, TensorRef};
 
 pub(crate) use hybrid::FloatDelta;
@@ -88,6 +92,7 @@ pub struct FloatLayer {
     /// With sigmoid routing, each expert's bias in the ranking.
     pub choice_bias: Vec<f32>,
     pub(crate) stream: StreamScaling,
+    pub(crate) dense_block: Option<Box<FloatDenseBlock>>,
 }
 
 impl FloatLayer {
@@ -106,6 +111,7 @@ impl FloatLayer {
     /// Folds the constant factors of layer `l` into its weights.
     fn fold_multipliers(&mut self, config: &DecoderSpec, l: usize) {
         scale(&mut self.o, config.branch_scale());
+        scale(&mut self.o, config.extras.value_scale);
         scale(&mut self.down, config.branch_scale());
         scale(
             self.o_bias.as_deref_mut().unwrap_or_default(),
@@ -182,18 +188,17 @@ impl FloatDecoder {
     /// # Errors
     /// As [`Self::build`].
     pub fn from_parts(config: &DecoderSpec, tensors: &TensorStore) -> Result<Self, ImportError> {
+        let (config, tensors) = spellings::resolve(config, tensors);
         let layout::OuterTensors {
             embed,
             positions,
             norm,
             norm_bias,
             head,
-        } = layout::outer_tensors(config);
+        } = layout::outer_tensors(&config);
         let layers: Vec<_> = (0..config.layers)
-            .map(|l| layout::layer(config, l, tensors))
+            .map(|l| layout::layer(&config, l, &tensors))
             .collect();
-        let config = config.clone();
-        let tensors = tensors.clone();
         let mut graph = Self {
             config,
             embed,
@@ -288,6 +293,7 @@ impl FloatDecoder {
             weights.post_ffn_norm = self.read_optional_gain(&layer.post_ffn_norm)?;
             let tensors = FeedForwardTensors::locate(config, &part, layer);
             self.read_feed_forward(&part, &tensors, &mut weights)?;
+            self.read_dense_block(i, &mut weights)?;
         }
         if let Some(sinks) = self.read_optional(&layout::sinks(config, i))? {
             weights.gate_bias.get_or_insert_default().extend(sinks);
@@ -330,6 +336,8 @@ impl FloatDecoder {
         if let Some(part) = self.config.feed_forward_part(l) {
             parts.extend(layer.feed_forward_vectors().cloned());
             parts.extend(FeedForwardTensors::locate(&self.config, &part, layer).into_tensors());
+            let dense = DenseBlockTensors::locate(&self.config, l);
+            parts.extend(dense.into_iter().flat_map(DenseBlockTensors::into_tensors));
         }
         parts
     }
@@ -424,6 +432,7 @@ impl FloatDecoder {
             .flat_map(|name| self.tensors.ranges(name))
             .collect();
         ranges.sort_by(|a, b| (&a.file, a.bytes.start).cmp(&(&b.file, b.bytes.start)));
+        ranges.dedup();
         ranges
     }
 
@@ -516,7 +525,11 @@ impl FloatDecoder {
             let is_derivable = is_mask
                 || name.ends_with("rotary_emb.inv_freq")
                 || (self.config.tied && name == "lm_head.weight");
-            if !is_derivable && !self.is_draft_tensor(name) && !self.is_zero_output_bias(name)? {
+            if !is_derivable
+                && !self.is_draft_tensor(name)
+                && !self.is_zero_output_bias(name)?
+                && !self.is_dispensable(name)?
+            {
                 return Err(ImportError::UnusedTensor(name.to_owned()));
             }
         }

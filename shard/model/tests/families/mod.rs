@@ -1,6 +1,8 @@
 //! Tests the import of the decoder families against `transformers`, and their refusals.
 //! `tests/transformers/families.py` writes the reference data in this folder.
 
+mod spellings;
+
 use crate::decoder_import::{edit_json, import_and_build, rewrite_tensors};
 use obelysk_model::graph::decoder_forward::{Stage, forward};
 use obelysk_model::import::{ImportError, decoder_architectures, omits_vision_tower};
@@ -17,6 +19,47 @@ pub struct Case {
     pub configs: Vec<Value>,
     pub ids: Vec<u32>,
     pub logits: Vec<f32>,
+}
+
+impl Case {
+    /// Returns the first case with these weights.
+    fn named(weights: &str) -> Self {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("families/cases.jsonl");
+        let text = std::fs::read_to_string(path).unwrap();
+        let line = text
+            .lines()
+            .find(|line| line.contains(&format!("\"weights\": \"{weights}\"")));
+        serde_json::from_str(line.unwrap()).unwrap()
+    }
+
+    /// Writes the checkpoint with its first configuration.
+    fn write(&self) -> TempDir {
+        let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
+        let folder = tempfile::tempdir().unwrap();
+        let path = |name: &str| folder.path().join(name);
+        let weights = tests.join(format!("families/{}.safetensors", self.weights));
+        std::fs::copy(weights, path("model.safetensors")).unwrap();
+        std::fs::copy(
+            tests.join("quantised/tokenizer.json"),
+            path("tokenizer.json"),
+        )
+        .unwrap();
+        std::fs::write(path("config.json"), self.configs[0].to_string()).unwrap();
+        folder
+    }
+
+    fn assert_logits(&self, folder: &Path) {
+        let (_, graph) = import_and_build(folder).unwrap();
+        let logits = forward(&graph, &self.ids, &mut |_, _, _, _| ()).unwrap();
+        let last = &logits[logits.len() - graph.config.vocab..];
+        for (ours, theirs) in last.iter().zip(&self.logits) {
+            assert!(
+                (ours - theirs).abs() < 2e-5,
+                "{ours}, {theirs}: {}",
+                self.weights
+            );
+        }
+    }
 }
 
 pub fn write_model(variant: Variant) -> TempDir {
@@ -57,8 +100,9 @@ fn logits_match_transformers() {
             }
         }
     }
-    // `decoder_float.rs` compares these with candle or with their published formulas.
-    let older = ["Gemma2ForCausalLM", "GPT2LMHeadModel"];
+    // `decoder_float.rs` compares the first two with candle or with their published formulas.
+    // `transformers` lacks the last, which `spellings.rs` compares with MiMo-V2-Flash.
+    let older = ["Gemma2ForCausalLM", "GPT2LMHeadModel", "MiMoV2ForCausalLM"];
     assert_eq!(untested, older, "add a case to families.py");
 }
 
@@ -87,8 +131,8 @@ fn tiny_variants_run_only_their_active_experts_and_have_no_int8_form() {
 #[test]
 fn unsupported_settings_are_refused_with_their_cause() {
     use Variant::{
-        DeepSeekV3, Gemma3, Gemma4, GptOss, Granite, GraniteMoe, Llama4Maverick, Llama4Scout,
-        Mixtral, Olmoe, Qwen3Moe, SmolLm3,
+        DeepSeekV3, Gemma3, Gemma4, Gemma4Moe, GptOss, Granite, GraniteMoe, Llama4Maverick,
+        Llama4Scout, Mixtral, Olmoe, Qwen3Moe, SmolLm3,
     };
     for (variant, field, value, phrase) in [
         (GraniteMoe, "num_local_experts", json!(4), "4 experts"),
@@ -130,6 +174,12 @@ fn unsupported_settings_are_refused_with_their_cause() {
             json!({ "9": {} }),
             "per_layer_config",
         ),
+        (Gemma4Moe, "num_experts", json!(257), "2 to 256"),
+        (Gemma4Moe, "num_experts", json!(4), "routes to 5"),
+        (Gemma4Moe, "top_k_experts", json!(6), "per token"),
+        (Gemma4Moe, "top_k_experts", json!(null), "enable_moe_block"),
+        (Gemma4Moe, "intermediate_size", json!(8), "mlp.gate_proj"),
+        (Gemma4Moe, "enable_moe_block", json!(false), "experts."),
         (Granite, "mlp_bias", json!(true), "mlp_bias"),
         (Granite, "logits_scaling", json!(1e-99), "logits_scaling"),
         (Gemma3, "sliding_window", json!(null), "sliding_window"),
@@ -192,7 +242,7 @@ fn a_refusal_lists_everything_that_is_missing() {
     for (mut config, phrases) in [
         (
             json!({ "model_type": "gemma4", "text_config": gemma }),
-            ["embeddings per layer", "an earlier layer", "experts beside"],
+            ["embeddings per layer", "an earlier layer", "num_experts"],
         ),
         (kimi, ["3 unsupported settings", "2 to 256", "q_lora_rank"]),
         (
@@ -200,9 +250,9 @@ fn a_refusal_lists_everything_that_is_missing() {
             ["2 to 256", "convolution", "biases in attention"],
         ),
     ] {
-        config["quantization_config"] = json!({ "quant_method": "awq" });
+        config["quantization_config"] = json!({ "quant_method": "hqq" });
         std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
-        for phrase in phrases.into_iter().chain(["awq"]) {
+        for phrase in phrases.into_iter().chain(["hqq"]) {
             assert_refused(folder.path(), phrase);
         }
     }

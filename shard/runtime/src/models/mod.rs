@@ -1,6 +1,11 @@
 //! Finds and opens registered models, and authenticates their files.
 
+#[cfg(feature = "prover")]
+#[doc(hidden)]
+pub mod adapters;
 pub mod defaults;
+#[doc(hidden)]
+pub mod generation_notes;
 pub mod home;
 pub mod known;
 #[cfg(feature = "prover")]

@@ -1,13 +1,17 @@
 //! Downloads or quantises a model into a folder, without registering it. The output of an earlier
 //! call is recognised, so that a script can repeat it. No other folder is accepted or overwritten.
 
+use super::corrections::omits_corrections;
+use super::finer::FinerOptions;
 use super::{QuantiseRequest, Quantiser, RegisterOptions};
 use crate::Error;
 use crate::host::Host;
+use crate::models::adapters;
 use crate::models::home::{HomeFolder, UNFINISHED_PREFIX};
 use crate::models::local_source::LocalSource;
 use crate::models::sources::{cache_folder, fetch_into};
 use obelysk_model::fetch::{self, FileDigest, Record, Source};
+use obelysk_model::import::adapter;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 
@@ -21,7 +25,7 @@ pub struct Download {
     pub record: Record,
 }
 
-/// Downloads a source into `dest`, or else into the cache.
+/// Downloads a source into `dest`, or else into the cache. An adapter's base goes into the cache.
 pub fn fetch_to_folder(
     host: &dyn Host,
     home: &HomeFolder,
@@ -39,6 +43,19 @@ pub fn fetch_to_folder(
         }
         fetch_into(host, source, &folder)?
     };
+    if adapter::is_adapter(&folder) {
+        match adapters::named_base(source, &folder) {
+            Ok(base) => {
+                let base = LocalSource::open_unmerged(host, home, &base)?;
+                host.note(&format!(
+                    "the adapter's base model is in {}",
+                    base.path().display()
+                ));
+            }
+            // The adapter is complete, and later commands take a base.
+            Err(error) => host.note(&error.to_string()),
+        }
+    }
     Ok(Download { folder, record })
 }
 
@@ -80,7 +97,9 @@ pub fn quantise_to_folder(
         "{UNFINISHED_PREFIX}{}",
         dest.file_name().unwrap_or_default().display()
     ));
-    let mut quantiser = Quantiser::new(host, source.folder(), resume_folder);
+    let mut quantiser = Quantiser::new(host, source.folder(), resume_folder)
+        .with_finer_options(FinerOptions::new(options))
+        .uncorrected(omits_corrections(host, source.folder(), None, defaults));
     let quantised = quantiser
         .quantise(request, &staged_model)
         .and_then(|quantised| install(&staged_model, dest).map(|()| quantised));

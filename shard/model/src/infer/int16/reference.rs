@@ -9,6 +9,7 @@
 //! which `2^15` stands for 1, or `2^20` in fine attention.
 
 mod delta;
+mod dense_block;
 mod features;
 
 use super::super::InferError;
@@ -176,7 +177,15 @@ pub fn layer_with_features(
         feature_trace.experts = experts;
         let acc =
             acc.unwrap_or_else(|| feed_forward(spec, &matrices, &hidden_biases, rows, &mut trace));
-        trace.ffn = add_branch(1, spec.down, &x, acc);
+        let acc = dense_block::sum_with_experts(
+            descriptor,
+            spec,
+            &matrices,
+            acc,
+            &mut trace,
+            &mut feature_trace,
+        );
+        trace.ffn = add_branch(1, spec.feed_forward_output(), &x, acc);
     } else {
         trace.ffn.x = x;
     }
@@ -371,14 +380,13 @@ pub fn head(
             + i64::from(bias(j))
             + i64::from(noise(j, k))
     };
+    let suppressed = descriptor.suppressed_tokens();
+    let allowed = || (0..descriptor.vocab).filter(|id| !suppressed.contains(id));
     let best = |k: usize| {
-        let largest = (0..descriptor.vocab as usize)
-            .map(|j| logit(j, k))
-            .max()
-            .unwrap_or(0);
-        (0..descriptor.vocab as usize)
-            .position(|j| logit(j, k) == largest)
-            .unwrap_or(0) as u32
+        let largest = allowed().map(|id| logit(id as usize, k)).max();
+        allowed()
+            .find(|&id| Some(logit(id as usize, k)) == largest)
+            .unwrap_or(0)
     };
     let tokens = (0..checked.len()).map(best).collect();
     Ok(Int16HeadTrace { u, acc, tokens })

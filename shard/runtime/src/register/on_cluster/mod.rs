@@ -15,6 +15,7 @@ mod source;
 
 pub(crate) use pipeline::invalid_output;
 
+use super::corrections::omits_corrections;
 use super::{
     Basis, Format, Precision, Recipe, RegisterOptions, Security, Suite, TestText, Trees, Weights,
     limits, purpose,
@@ -26,11 +27,14 @@ use crate::cluster::task_job::Session;
 use crate::error::{ClusterError, Error, RegistrationError};
 use crate::extension::Extension;
 use crate::host::Host;
+use crate::models::adapters;
+use crate::models::generation_notes::GenerationNotes;
 use crate::models::home::HomeFolder;
 use crate::models::local_source::is_model_file;
 #[doc(hidden)]
 pub use detached::{detach, run_detached};
 use driver::Driver;
+use obelysk_model::import::generation::GenerationSettings;
 use obelysk_model::import::read_config;
 use obelysk_net::CoordinatorAddress;
 use obelysk_net::identity::Id;
@@ -119,6 +123,7 @@ impl<'a> Options<'a> {
         };
         match (self.suite, self.weights) {
             _ if is_model_file(self.source) => refuse("nodes cannot read a GGUF or ONNX file"),
+            _ if adapters::is_local(self.source) => refuse("nodes cannot merge an adapter"),
             _ if self.hidden => refuse(
                 "hidden weights are not registered by a cluster, because every node would read \
                  the whole checkpoint and would need the secret that masks the commitments",
@@ -199,7 +204,15 @@ pub fn register_on_cluster(
         }
         return Err(name_is_taken(name, &model));
     }
-    let pipeline = Pipeline::new(source, folder.path(), suite, &options, &chosen)?;
+    let is_uncorrected = omits_corrections(host, folder.path(), None, home.defaults());
+    let pipeline = Pipeline::new(
+        source,
+        folder.path(),
+        suite,
+        &options,
+        &chosen,
+        is_uncorrected,
+    )?;
     let label = pipeline.source().label();
 
     let sizes = pipeline.sizes();
@@ -254,6 +267,10 @@ pub fn register_on_cluster(
     };
     let assembled = build().inspect_err(|error| driver.fail(error))?;
     runtime.block_on(copies::wait_for_majority(host, new_dialer()?));
+    let settings = GenerationSettings::read(folder.path()).unwrap_or_default();
+    for (_, note) in GenerationNotes::new(&settings, &assembled.registered.descriptor).lines() {
+        host.note(&note);
+    }
     let model_id = hex::encode(assembled.manifest.model);
     let mut result = serde_json::json!({
         "job": accepted.job, "name": name, "model_id": model_id, "source": label, "bytes": assembled.manifest.bytes(), "replicas": replicas,
