@@ -161,7 +161,7 @@ FAMILIES: dict[str, list[Settings]] = {
     "qwen3_vl": [wrapping({"head_dim": 8}, QWEN_VISION | {"deepstack_visual_indexes": []})],
 }
 # These are also saved with the names and the stacked experts that transformers has in memory.
-UNCONVERTED = ["deepseek_v3", "granitemoe", "hy_v3", "mimo_v2_flash", "minimax_m2", "mixtral", "qwen3_moe"]
+UNCONVERTED = ["deepseek_v3", "granitemoe", "hy_v3", "mimo_v2_flash", "minimax_m2", "mixtral", "qwen3_moe", "qwen3_5_moe"]
 
 
 def model_class(settings: Settings) -> Any:
