@@ -77,6 +77,10 @@ pub(super) fn build_descriptor(shape: &Shape) -> Int16Model {
 /// Returns the largest weight magnitude for the matrix `name`.
 pub(super) fn max_weight(descriptor: &Int16Model, name: &str, inputs: usize) -> i32 {
     let inputs = inputs as f64;
+    // A hybrid has format 3, whose limit on the sums over low bits is tighter.
+    let first_layer = descriptor.layers.first();
+    let is_hybrid = first_layer.is_some_and(|layer| layer.unpack().has_output_gate());
+    let share = if is_hybrid { 0.6 } else { 1.0 };
     let bound = match name {
         // The product of a query's and a key's norms stays below 2.4e8.
         "q" | "k" => (2.4e8 / (inputs * f64::from(descriptor.head_dim))).sqrt(),
@@ -89,8 +93,8 @@ pub(super) fn max_weight(descriptor: &Int16Model, name: &str, inputs: usize) -> 
         // Gains below 2^13 keep the same product of norms.
         "q.gain" | "k.gain" => 7500.0,
         // Sums over the low bits of all inputs stay below 2^30.
-        "o" | "delta.o" => 1.2e7 / inputs,
-        "down" => 3.2e6 / inputs,
+        "o" | "delta.o" => share * 1.2e7 / inputs,
+        "down" => share * 3.2e6 / inputs,
         _ => f64::from(MAX_INT16_WEIGHT),
     };
     bound.clamp(1.0, f64::from(MAX_INT16_WEIGHT)) as i32
