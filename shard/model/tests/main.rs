@@ -16,6 +16,7 @@ mod fp8;
 mod generation_settings;
 #[cfg(feature = "heavy-tests")]
 mod gguf;
+mod hybrid;
 mod import_errors;
 mod large_models;
 mod layouts;

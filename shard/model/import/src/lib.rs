@@ -31,6 +31,8 @@ mod files;
 #[doc(hidden)]
 pub mod generation;
 pub mod heads;
+#[doc(hidden)]
+pub mod hybrid;
 pub mod layout;
 pub mod multimodal;
 pub mod names;

@@ -31,6 +31,8 @@ pub use obelysk_import::{generation, is_new_family};
 
 #[doc(hidden)]
 pub use crate::compat::import::*;
+#[doc(hidden)]
+pub use obelysk_import::hybrid;
 
 pub(crate) use obelysk_import::{
     ExpertGroups, encoders, heads, layout, quantised, read_config_and_tokenizer, slices, spellings,

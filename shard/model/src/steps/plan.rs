@@ -96,7 +96,8 @@ pub(crate) fn step_memory_bytes(
         .map(|layer| {
             let slots = layer.experts().map_or(1, |experts| experts.active);
             slots * layer.ffn + layer.extras.dense_block.unwrap_or(0)
-        });
+        })
+        .chain((config.extras.hybrid.iter()).map(|hybrid| hybrid.heads.projected_channels()));
     let [width, ffn, vocab, chunk_tokens] = [
         max_state_width(config),
         active_channels.fold(0, usize::max),
