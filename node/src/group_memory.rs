@@ -4,10 +4,11 @@
 use crate::group_job::GroupJobSpec;
 use obelysk_model::cuts::{LinkModel, LinkSize};
 use obelysk_model::validate::{DEFAULT_RATE, ResourceEstimate};
-use obelysk_protocol::circuit::continued::{PAGE_TOKENS, StateLayout, layers_with_state};
+use obelysk_protocol::circuit::continued::{layers_with_state, state_cells};
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::verifier::groups::{Group, ProofLayout};
 use obelysk_protocol::verifier::registered::Registered;
+use std::ops::Range;
 
 /// Bytes per committed value: the value, and the data that it is computed from.
 const VALUE_BYTES: u64 = 8;
@@ -51,8 +52,8 @@ pub fn largest_item_bytes(model: &Registered, tokens: usize, segment_bytes: u64)
     groups.into_iter().fold(segment_bytes, u64::max)
 }
 
-/// Returns the memory that a link of a continued proof needs for its largest segment, and for the keys
-/// and values of its largest group and of the parent's. It is 0 for another job.
+/// Returns the memory that a link of a continued proof needs for its largest segment, and for the
+/// state of its largest group and the parent's. It is 0 for another job.
 #[doc(hidden)]
 #[must_use]
 pub fn link_bytes(model: &Registered, job: &GroupJobSpec) -> u64 {
@@ -70,13 +71,17 @@ pub fn link_bytes(model: &Registered, job: &GroupJobSpec) -> u64 {
         &(text.inherited()..text.end()),
         text.checked().len(),
     );
-    let groups = model.groups();
-    let layers = groups.ranges().iter();
-    let layers = layers.map(|segments| layers_with_state(decoder, segments.clone()).len());
-    let parent_rows = job.parent().map_or(0, |parent| parent.ids().len());
-    let pages = text.end().div_ceil(PAGE_TOKENS) + parent_rows.div_ceil(PAGE_TOKENS);
-    let cells = StateLayout::new(decoder).page_cells() * (pages * layers.max().unwrap_or(0)) as u64;
-    segment.memory_bytes + size_of::<i16>() as u64 * cells
+    let parent_rows = job.parent().map(|parent| parent.ids().len());
+    let layer_cells = |layer: usize| -> u64 {
+        let texts = parent_rows.into_iter().chain([text.end()]);
+        texts.map(|rows| state_cells(decoder, layer, rows)).sum()
+    };
+    let group_cells = |segments: &Range<usize>| -> u64 {
+        let layers = layers_with_state(decoder, segments.clone());
+        layers.into_iter().map(layer_cells).sum()
+    };
+    let cells = model.groups().ranges().iter().map(group_cells).max();
+    segment.memory_bytes + size_of::<i16>() as u64 * cells.unwrap_or(0)
 }
 
 /// Returns the memory that one more layer adds to a span.

@@ -11,6 +11,7 @@ use crate::group::{Phases, ProverDevice};
 use crate::job::{Backend, JobError, LinkRun};
 use crate::local::{Progress, prove_link};
 use obelysk_protocol::circuit::continued::{Answer, Text};
+use obelysk_protocol::circuit::int16::delta;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::continued::check_model;
@@ -53,10 +54,12 @@ pub fn prove_chain<S: HashSuite, B: Backend>(
     if parent.is_some_and(|parent| *parent.checkpoint().model_id() != model.id) {
         return Err(invalid("the earlier proof belongs to another model"));
     }
-    let inheritable = parent.map_or(0, |it| answer.inheritable(it.checkpoint().ids()));
+    let inheritable = parent.map_or(0, |it| it.checkpoint().inheritable(answer.prompt()));
     let next_start =
         |end, rows: &Range<usize>| (rows.start == end && end < rows.end).then_some(rows.end);
+    let slots = parent.and_then(|it| it.checkpoint().slots());
     if inherited > inheritable
+        || slots.is_some_and(|slots| !slots.contains(&inherited))
         || links.iter().try_fold(inherited, next_start) != Some(answer.rows())
     {
         return Err(invalid(
@@ -78,6 +81,8 @@ pub fn prove_chain<S: HashSuite, B: Backend>(
     for rows in links {
         let (input, prefix) = answer.link(rows.clone());
         let parent = state.as_ref().or(parent);
+        let is_hybrid = registration.descriptor().is_hybrid();
+        let prompt_slot = is_hybrid.then(|| delta::prompt_slot(prefix.answer_start()));
         let link = LinkRun::new(
             &registration,
             prefix,
@@ -90,7 +95,7 @@ pub fn prove_chain<S: HashSuite, B: Backend>(
         let groups = 0..registration.groups().len();
         let groups = groups.map(|group| link.own_state(&registration, group));
         let ids = &answer.ids()[..rows.end];
-        state = Some(TextState::new(model.id, ids, groups.collect()));
+        state = Some(TextState::new(model.id, ids, prompt_slot, groups.collect()));
     }
     Ok(ProvedChain {
         proof,

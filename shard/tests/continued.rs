@@ -33,7 +33,7 @@ use std::fs;
 use std::ops::Range;
 use std::path::Path;
 
-const GOLDEN: &str = "../../tests/golden";
+pub const GOLDEN: &str = "../../tests/golden";
 const SAMPLING: Sampling = Sampling {
     temperature: 1000,
     seed: 5_000_000_000,
@@ -100,7 +100,7 @@ pub fn sampled(model: &JointModel, prompt: &[u32], tokens: usize) -> Answer {
 }
 
 /// Returns the links that start at these rows.
-fn links(answer: &Answer, starts: &[usize]) -> Vec<Range<usize>> {
+pub fn links(answer: &Answer, starts: &[usize]) -> Vec<Range<usize>> {
     let ends = starts[1..].iter().copied().chain([answer.rows()]);
     let pairs = starts.iter().zip(ends);
     pairs.map(|(&start, end)| start..end).collect()
@@ -312,6 +312,7 @@ fn a_prover_refuses_links_and_parents_that_do_not_fit() {
         *parent.checkpoint().model_id(),
         &[1, 2],
         &[[9; 32], [0; 32]],
+        None,
     );
     let error = TextState::restore(&backend[0], &model.load::<Blake2s, _>(), &claimed).err();
     assert!(error.unwrap().to_string().contains("does not commit"));

@@ -43,7 +43,7 @@ fn admits(model: &JointModel, rows: usize) -> bool {
     let answer = Answer::new(&vec![1; rows], &[1], None, SequenceLists::default()).unwrap();
     let (input, prefix) = answer.link(rows - 1..rows);
     let roots = [[1; 32], [0; 32]];
-    let parent = Checkpoint::claimed(model.registered.id(), prefix.ids(), &roots);
+    let parent = Checkpoint::claimed(model.registered.id(), prefix.ids(), &roots, None);
     let link = Link::new(prefix, Some(parent), roots.to_vec());
     LazyStatement::for_link(&Registration::from(&model.registered), input, link).is_ok()
 }

@@ -41,7 +41,7 @@ fn statement(model: &JointModel, rows: Range<usize>) -> LazyStatement {
     let answer = Answer::new(&vec![1; rows.end], &[1], None, SequenceLists::default()).unwrap();
     let (input, prefix) = answer.link(rows.clone());
     let roots = [[1; 32], [0; 32]];
-    let parent = Checkpoint::claimed(model.registered.id(), prefix.ids(), &roots);
+    let parent = Checkpoint::claimed(model.registered.id(), prefix.ids(), &roots, None);
     let link = Link::new(prefix, (rows.start > 0).then_some(parent), roots.to_vec());
     LazyStatement::for_link(&Registration::from(&model.registered), input, link).unwrap()
 }

@@ -14,6 +14,7 @@ mod fine_attention;
 mod forged_continued;
 mod golden;
 mod groups;
+mod hybrid_links;
 mod indexed_scores;
 mod int16;
 mod joint;

@@ -1,6 +1,8 @@
 //! Proves padded answers with every kind of layer, and runs each proof through the gates of its class.
 
+use crate::continued::random_ids;
 use crate::decoder::fixture::TOY_SECURITY;
+use crate::hybrid_links::two_slices;
 use crate::int16::toys::toys;
 use crate::joint::JointModel;
 use crate::short_block::register;
@@ -38,26 +40,30 @@ fn check(model: &JointModel, prompt: u32, completion: u32) {
         sequences: vec![Sequence::greedy(prompt, completion)],
         output: lists::encode(&[SequenceLists::masked(masks)]),
     };
-    let padded = Padded::new(descriptor, &ordinary).unwrap().input();
+    check_gates(model, &Padded::new(descriptor, &ordinary).unwrap().input());
+}
+
+/// Proves a statement, and requires that the proof satisfies the gates from which its key is derived.
+fn check_gates(model: &JointModel, input: &PublicInput) {
     let device = ProverDevice {
         backend: &Simd::default(),
         model: &model.load::<Blake2s, _>(),
     };
-    let proved = prove_across_devices(&[device], &padded, Mode::Aggregated, &|_, _, _| ());
+    let proved = prove_across_devices(&[device], input, Mode::Aggregated, &|_, _, _| ());
     let bytes = proved.unwrap().0.write();
     read_pieces::<Blake2s>(&(&model.registered).into(), &bytes).unwrap();
 
     let reader = &mut Reader::new(&bytes);
     let header = Header::read(reader).unwrap();
     let registration = Registration::from(&model.registered);
-    let verifier = RecordedVerifier::new(&registration, &padded, header.mode).unwrap();
+    let verifier = RecordedVerifier::new(&registration, input, header.mode).unwrap();
     let record = |header: &Header, groups| {
         let parts = [Part::Groups(verifier.group_count(), groups)];
         let step = verifier.record(Tape::default(), header, &Seed([0; 32]), 0, &parts);
         step.unwrap().recording
     };
     let recording = record(&header, Some(reader.rest()));
-    assert_eq!(recording.failed_gate(), None, "{prompt} and {completion}");
+    assert_eq!(recording.failed_gate(), None, "{:?}", input.sequences);
     assert_eq!(*recording.output(), Statement::of(&header).claim());
     assert!(recording.has_same_gates(&record(&verifier.blank_header(), None)));
 }
@@ -83,6 +89,31 @@ fn every_kind_of_model_satisfies_the_gates_of_its_classes() {
         let model = register(with_scale(toy), &[LayerFeatures::default()], TOY_SECURITY);
         check(&model, prompt, completion);
     }
+}
+
+#[test]
+fn a_hybrids_padded_answer_satisfies_the_gates_of_its_class() {
+    let model = two_slices(4);
+    for (prompt, completion) in sample(1, [(60, 9), (7, 3)]) {
+        check(&model, prompt, completion);
+    }
+}
+
+#[test]
+#[ignore = "long: records the tables of the delta rule twice more"]
+fn a_hybrids_batch_satisfies_the_gates_of_its_lengths() {
+    let model = two_slices(4);
+    // The second sequence starts within a chunk, so the recurrence runs on copies of the rows.
+    let prompts = [random_ids(70, 1), random_ids(5, 2)];
+    let prompts = prompts.each_ref().map(Vec::as_slice);
+    let (descriptor, weights) = (&model.model.descriptor, &model.model.weights);
+    let answers = generate_batch(descriptor, weights, &prompts, 2, &[]).unwrap();
+    let input = PublicInput {
+        ids: [prompts[0], &answers[0], prompts[1], &answers[1]].concat(),
+        sequences: vec![Sequence::greedy(70, 2), Sequence::greedy(5, 2)],
+        output: Vec::new(),
+    };
+    check_gates(&model, &input);
 }
 
 #[test]

@@ -28,14 +28,18 @@ fn evaluate(expression: &str) -> Option<u64> {
         .product()
 }
 
-/// Returns the value of the constant that a cell names, if its linked folder defines exactly one.
+/// Returns the value of the constant that a cell names, if its linked folder or file defines exactly one.
 fn constant_value(cell: &str) -> Option<u64> {
     let (name, folder) = cell
         .strip_prefix("[`")?
         .strip_suffix(')')?
         .split_once("`](../../")?;
     let declaration = format!("const {name}:");
-    let sources: String = files(folder, ".rs").iter().map(|file| read(file)).collect();
+    let sources: String = if folder.ends_with(".rs") {
+        read(folder)
+    } else {
+        files(folder, ".rs").iter().map(|file| read(file)).collect()
+    };
     let [_, definition] = sources.split(&declaration).collect::<Vec<_>>()[..] else {
         return None;
     };

@@ -52,7 +52,7 @@ impl TokenLimit {
         upstream: Option<&Upstream>,
     ) -> Self {
         let registered = &served.registered;
-        let format = (registered.max_tokens(), format_cause(registered));
+        let format = format_limit(registered, registered.max_tokens());
         Self::within(format, served, max_tokens, memory_tokens, upstream)
     }
 
@@ -72,7 +72,7 @@ impl TokenLimit {
         upstream: Option<&Upstream>,
     ) -> Self {
         let registered = &served.registered;
-        let format = (registered.max_text_tokens(), format_cause(registered));
+        let format = format_limit(registered, registered.max_text_tokens());
         Self::within(format, served, max_tokens, memory_tokens, upstream)
     }
 
@@ -181,12 +181,14 @@ impl TokenLimit {
     }
 }
 
-/// Returns the reason why no proof of this registration covers a longer text.
-fn format_cause(registered: &Registered) -> Cause {
-    if registered.is_grouped() && registered.max_text_tokens() == MAX_LONG_TOKENS {
-        Cause::StandardAttention
+/// Returns the limit of a kind of proof, with the reason why it covers no longer text.
+fn format_limit(registered: &Registered, tokens: usize) -> (usize, Cause) {
+    // Fine attention would not lengthen a hybrid's whole proof, whose limit is lower.
+    let longest = [tokens, registered.max_text_tokens()];
+    if registered.is_grouped() && longest == [MAX_LONG_TOKENS; 2] {
+        (tokens, Cause::StandardAttention)
     } else {
-        Cause::Format
+        (tokens, Cause::Format)
     }
 }
 

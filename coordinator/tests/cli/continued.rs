@@ -228,7 +228,7 @@ fn what_cannot_be_continued_is_refused_with_what_to_do_instead() {
     let next = format!("{prove} --out no.obk");
     let model_id = Model::open(home.path("model")).unwrap().id();
     let write_checkpoint = |name, model_id| {
-        let checkpoint = Checkpoint::claimed(model_id, &[9, 8], &[[1; 32], [2; 32]]);
+        let checkpoint = Checkpoint::claimed(model_id, &[9, 8], &[[1; 32], [2; 32]], None);
         home.write(name, &checkpoint.write());
     };
     write_checkpoint("false.obc", model_id);

@@ -53,6 +53,7 @@ mod gpus;
 mod guidance;
 mod guides;
 mod hidden;
+mod hybrids;
 mod inputs;
 mod joining;
 mod journeys;

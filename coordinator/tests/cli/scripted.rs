@@ -3,6 +3,7 @@
 use crate::toy::TestHome;
 use obelysk_model::tiny::{self, Family, MIN_VOCAB, Options, WeightFormat};
 use serde_json::{Value, json};
+use std::path::Path;
 
 const WIDTH: usize = 64;
 const END: &str = "<|end|>";
@@ -38,6 +39,28 @@ const FALLBACKS: [&str; 4] = [END, "{\"rate\": 7", "3", "}"];
 
 /// Writes the checkpoint into `folder` of a home.
 pub fn write_checkpoint(home: &TestHome, folder: &str) {
+    write_scripted(home, folder, |path, options| {
+        tiny::write(Family::Mistral, path, 7, options).unwrap();
+    });
+}
+
+/// Like [`write_checkpoint`], for a hybrid with one layer of each kind.
+pub fn write_hybrid_checkpoint(home: &TestHome, folder: &str) {
+    write_scripted(home, folder, |path, &options| {
+        tiny::write_hybrid(
+            path,
+            7,
+            &Options {
+                layers: 2,
+                ..options
+            },
+        )
+        .unwrap();
+    });
+}
+
+/// Gives the scripts to the random model that `write_random` writes.
+fn write_scripted(home: &TestHome, folder: &str, write_random: fn(&Path, &Options)) {
     let file = |name: &str| format!("{folder}/{name}");
     let mut pieces: Vec<&str> = SCRIPTS.concat();
     pieces.retain(|piece| piece.len() > 1);
@@ -52,11 +75,11 @@ pub fn write_checkpoint(home: &TestHome, folder: &str) {
         ..Options::for_family(Family::Mistral)
     };
     std::fs::create_dir_all(home.path(folder)).unwrap();
-    tiny::write(Family::Mistral, &home.path(folder), 7, &options).unwrap();
+    write_random(&home.path(folder), &options);
     let mut tokenizer: Value = serde_json::from_slice(&home.read(&file("tokenizer.json"))).unwrap();
     let vocab = MIN_VOCAB + pieces.len();
     let options = Options { vocab, ..options };
-    tiny::write(Family::Mistral, &home.path(folder), 7, &options).unwrap();
+    write_random(&home.path(folder), &options);
     for (piece, id) in pieces.iter().zip(MIN_VOCAB..) {
         let mut token = tokenizer["added_tokens"][0].clone();
         token["id"] = json!(id);

@@ -40,6 +40,7 @@ const LIMITS: LinkLimits = LinkLimits {
 
 /// An answer, and what one process makes of it.
 struct Step {
+    fixture: &'static Fixture,
     answer: Answer,
     parent: Option<Checkpoint>,
     proof: Vec<u8>,
@@ -48,15 +49,25 @@ struct Step {
 
 impl Step {
     fn new(prompt: &[u32], parent: Option<Checkpoint>) -> Self {
-        let completion = generate_batch(&MODEL.descriptor, &MODEL.weights, &[prompt], 2, &[]);
+        Self::of_model(&MODEL, &FIXTURE, prompt, parent)
+    }
+
+    fn of_model(
+        model: &IntegerModel,
+        fixture: &'static Fixture,
+        prompt: &[u32],
+        parent: Option<Checkpoint>,
+    ) -> Self {
+        let completion = generate_batch(&model.descriptor, &model.weights, &[prompt], 2, &[]);
         let completion = completion.unwrap().concat();
         let answer = Answer::new(prompt, &completion, None, SequenceLists::default()).unwrap();
-        let prover = local_prover::load(&FIXTURE.folder, Vec::new()).unwrap();
+        let prover = local_prover::load(&fixture.folder, Vec::new()).unwrap();
         let state = parent.as_ref().map(|it| prover.restore_state(it).unwrap());
-        let chain = Chain::plan(&FIXTURE.folder.registered, &answer, parent.as_ref(), LIMITS);
+        let chain = Chain::plan(&fixture.folder.registered, &answer, parent.as_ref(), LIMITS);
         let proved = (chain.unwrap()).prove_in_process(&*prover, state.as_ref(), &|_, _, _| ());
         let (verified, _) = proved.unwrap();
         Self {
+            fixture,
             answer,
             parent,
             proof: verified.proved.proof,
@@ -65,13 +76,13 @@ impl Step {
     }
 
     fn first_link(&self, parent: &Checkpoint) -> GroupJobSpec {
-        let rows = self.answer.inheritable(parent.ids())..self.answer.rows();
+        let rows = parent.inheritable(self.answer.prompt())..self.answer.rows();
         GroupJobSpec::of_link(FIXTURE.folder.id, &self.answer, rows, Some(parent))
     }
 
     /// Proves the step on a cluster, with the bytes of one process.
     fn prove_on(&self, handle: &Handle) -> Trace {
-        let model = &FIXTURE.folder.registered;
+        let model = &self.fixture.folder.registered;
         let chain = Chain::plan(model, &self.answer, self.parent.as_ref(), LIMITS).unwrap();
         let mut trace = Trace::default();
         let result = chain.run_jobs(|_, job| trace.run(handle, job)).unwrap();
@@ -166,6 +177,38 @@ async fn a_parent_that_was_proved_elsewhere_is_restored_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_hybrids_slots_are_restored_and_retained() {
+    static HYBRID: LazyLock<IntegerModel> = LazyLock::new(|| {
+        toy::hybrid(&Int16Toy {
+            layers: 3,
+            positions: 256,
+            ..Int16Toy::default()
+        })
+    });
+    /// Only the first group has slots, and only the second has pages.
+    static GROUPS: LazyLock<Fixture> =
+        LazyLock::new(|| fixture::<NodeSuite>(&HYBRID, &[3, 2], SECURITY, 3));
+    let text = Vec::from_iter((0..128).map(|position| position % 7));
+    let parent = local_prover::load(&GROUPS.folder, Vec::new()).unwrap();
+    let parent = parent
+        .compute_state(&text[..80])
+        .unwrap()
+        .checkpoint()
+        .clone();
+    // The first link inherits a chunk and starts the answer, and the second resumes it.
+    let step = Step::of_model(&HYBRID, &GROUPS, &text, Some(parent));
+    assert_eq!(step.checkpoint.slots(), Some([64, 128]));
+    let handle = GROUPS.start().await;
+    let engines = (0..2).map(|_| GROUPS.engine().into_shared()).collect();
+    let _nodes = join_in_order(&handle, engines).await;
+    assert_eq!(
+        step.prove_on(&handle).jobs,
+        ["refused", "restored", "proved"]
+    );
+    handle.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_memory_for_states_restores_them_for_each_link() {
     let handle = FIXTURE.start().await;
     let engine =
@@ -234,7 +277,7 @@ async fn a_false_checkpoint_fails_its_job_and_no_node_is_blamed() {
     first.prove_on(&handle);
     let mut roots = first.checkpoint.state_roots().to_vec();
     roots[1][0] ^= 1;
-    let forged = Checkpoint::claimed(FIXTURE.folder.id, first.checkpoint.ids(), &roots);
+    let forged = Checkpoint::claimed(FIXTURE.folder.id, first.checkpoint.ids(), &roots, None);
     let mut trace = Trace::default();
     let link = second.first_link(&forged);
     let missing = trace.run(&handle, &link).unwrap_err().to_string();
@@ -262,7 +305,7 @@ fn a_link_that_does_not_fit_its_model_is_refused_before_any_work() {
     };
     let (ids, roots) = (first.checkpoint.ids(), first.checkpoint.state_roots());
     let with_parent = |ids: &[u32], roots: &[[u8; 32]]| {
-        second.first_link(&Checkpoint::claimed(FIXTURE.folder.id, ids, roots))
+        second.first_link(&Checkpoint::claimed(FIXTURE.folder.id, ids, roots, None))
     };
     assert!(refusal(with_parent(ids, &roots[1..])).contains("another model"));
     // Nodes would run the parent's rows that the link does not inherit.

@@ -9,7 +9,9 @@ use crate::engine::{EngineError, links::state_missing};
 use crate::group_job::{GroupJobSpec, LinkSpec};
 use crate::job_bytes::{hidden_from_bytes, hidden_to_bytes};
 use obelysk_model::bounded_cache::Key;
+use obelysk_protocol::circuit::int16::delta;
 use obelysk_protocol::transcript::{Digest, HashSuite};
+use obelysk_protocol::verifier::Checkpoint;
 use obelysk_protocol::verifier::groups::Group;
 use obelysk_shard::continued::{GroupState, History};
 use obelysk_shard::job::{Backend, JobError, LinkRun, LoadedModel};
@@ -94,20 +96,18 @@ impl<'a, S: HashSuite, B: Backend> LinkItem<'a, S, B> {
     }
 
     /// Returns the cache key of this group's state of a text.
-    fn key(&self, rows: &[u32], root: &Digest) -> Key {
+    fn key(&self, rows: &[u32], prompt_slot: Option<usize>, root: Digest) -> Key {
+        let state = Checkpoint::claimed(self.model.id, rows, &[root], prompt_slot);
         let mut key = blake3::Hasher::new();
-        key.update(&self.model.id)
-            .update(&self.group.index().to_le_bytes())
-            .update(root);
-        for id in rows {
-            key.update(&id.to_le_bytes());
-        }
+        key.update(state.id())
+            .update(&self.group.index().to_le_bytes());
         key.finalize().into()
     }
 
     fn parent_key(&self) -> Option<Key> {
         let parent = self.link.parent.as_ref()?;
-        Some(self.key(parent.ids(), parent.state_roots().get(self.group.index())?))
+        let root = parent.state_roots().get(self.group.index())?;
+        Some(self.key(parent.ids(), parent.prompt_slot(), *root))
     }
 
     /// Runs the parent's rows through the group. Returns their state, and their encoded hidden state.
@@ -171,13 +171,13 @@ impl<'a, S: HashSuite, B: Backend> LinkItem<'a, S, B> {
         // With another state, this node's piece would be rejected, and it would be blamed.
         state.check(parent).map_err(link_error)?;
         self.cache.remove(&self.restored_key);
-        self.retain(parent.ids(), state.clone());
+        self.retain(parent.ids(), parent.prompt_slot(), state.clone());
         Ok((self.start(Some(state)), *output))
     }
 
-    fn retain(&self, rows: &[u32], state: GroupState) {
+    fn retain(&self, rows: &[u32], prompt_slot: Option<usize>, state: GroupState) {
         let bytes = state.bytes();
-        let key = self.key(rows, &state.root());
+        let key = self.key(rows, prompt_slot, state.root());
         self.cache.insert(key, state.into(), bytes);
     }
 
@@ -191,7 +191,9 @@ impl<'a, S: HashSuite, B: Backend> LinkItem<'a, S, B> {
         if let Some(parent) = self.parent_key() {
             self.cache.note_child(&parent);
         }
-        self.retain(&self.rows, self.own_state(run));
+        let is_hybrid = self.model.registered.descriptor.is_hybrid();
+        let prompt_slot = is_hybrid.then(|| delta::prompt_slot(self.link.prefix.answer_start()));
+        self.retain(&self.rows, prompt_slot, self.own_state(run));
     }
 }
 

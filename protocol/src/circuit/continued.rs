@@ -1,12 +1,13 @@
-//! Describes the text of a *continued* proof, and the layout of a layer's keys and values
+//! Describes the text of a *continued* proof, and the layout of a layer's state
 //! (`docs/specification/continued.md`).
 //!
 //! A *link* proves some rows of a text, and inherits the keys and values of all rows before them.
 //! Its [`PublicInput`] has only its own rows, so blocks, boundaries and hidden states have the sizes
 //! of any other proof. Its [`Prefix`] adds what depends on the rows before.
 
-use super::descriptor::{Bias, Descriptor, Int16Model};
+use super::descriptor::{Bias, Descriptor, Int16Layer, Int16Model};
 use super::input::{CheckedRow, PublicInput, Sequence, TokenBlocks, TokenRow};
+use super::int16::delta::{TAIL_ROWS_LOG, slot_block_logs};
 use super::lists::{self, HeadRow, ListsError, SequenceLists};
 use super::padded::announced_class;
 use super::passes::MAX_LONG_TOKENS;
@@ -271,12 +272,10 @@ impl Answer {
         self.ids.len() - 1
     }
 
-    /// Returns the most rows that can be inherited from a checkpoint with these ids. The prompt's
-    /// last row predicts the answer's first token, so it is always proved.
+    /// Returns the ids of the prompt.
     #[must_use]
-    pub fn inheritable(&self, parent_ids: &[u32]) -> usize {
-        let pairs = self.ids[..self.start - 1].iter().zip(parent_ids);
-        pairs.take_while(|(own, parent)| own == parent).count()
+    pub fn prompt(&self) -> &[u32] {
+        &self.ids[..self.start]
     }
 
     /// Returns the statement of the link that proves these rows.
@@ -322,7 +321,7 @@ pub fn prompt_link(ids: &[u32], rows: Range<usize>) -> (PublicInput, Prefix) {
     (input, prefix)
 }
 
-/// The layout of one layer's *state*: its keys, after any norm and rotation, and its values.
+/// The layout of the *state* of a layer with attention: its keys, after any norm and rotation, and its values.
 ///
 /// Pages follow each other. A page has the blocks of keys and then those of values, and the token is
 /// the fastest index of a block. So a cell's offset depends on neither the text's length nor its cuts.
@@ -330,7 +329,6 @@ pub fn prompt_link(ids: &[u32], rows: Range<usize>) -> (PublicInput, Prefix) {
 pub struct StateLayout {
     keys: Blocks,
     values: Blocks,
-    row_log: usize,
 }
 
 impl StateLayout {
@@ -340,7 +338,6 @@ impl StateLayout {
         Self {
             keys: model.blocks_of(Bias::K),
             values: model.value_norm_shape().blocks,
-            row_log: model.row_log.into(),
         }
     }
 
@@ -361,31 +358,45 @@ impl StateLayout {
     pub fn page_cells(self) -> u64 {
         self.block_logs().map(|log| 1u64 << (PAGE_LOG + log)).sum()
     }
+}
 
-    /// Returns the number of committed rows that the state of `tokens` rows takes.
-    #[must_use]
-    pub fn rows(self, tokens: usize) -> usize {
-        let cells = self.page_cells() * tokens.div_ceil(PAGE_TOKENS) as u64;
-        usize::try_from(cells.div_ceil(1 << self.row_log)).unwrap_or(usize::MAX)
+/// Returns the number of cells in a layer's state of a text with `tokens` rows: its pages, or the two slots
+/// of a delta slice.
+#[must_use]
+pub fn state_cells(model: &Int16Model, layer: usize, tokens: usize) -> u64 {
+    let Some(layer) = model.layers.get(layer).map(Int16Layer::unpack) else {
+        return 0;
+    };
+    match &layer.features.delta_rule {
+        Some(rule) => slot_block_logs(rule).map(|log| 2u64 << log).sum(),
+        None if layer.has_attention() => {
+            StateLayout::new(model).page_cells() * tokens.div_ceil(PAGE_TOKENS) as u64
+        }
+        None => 0,
     }
+}
 
-    /// Returns log2 of the cells in a tile, which divides every block and a committed row. A block
-    /// of keys is never larger than one of values.
-    #[must_use]
-    pub fn tile_log(self) -> usize {
-        (PAGE_LOG + self.keys.log).min(self.row_log)
-    }
+/// Returns log2 of the cells in a *tile*, which divides a committed row and every block of every state.
+#[must_use]
+pub fn state_tile_log(model: &Int16Model) -> usize {
+    // A block of keys is never larger than one of values, nor a tail than a recurrent state.
+    let keys = PAGE_LOG + StateLayout::new(model).keys.log;
+    let tail = |layer: &Int16Layer| {
+        Some(TAIL_ROWS_LOG + layer.features().delta_rule?.projected_blocks().log)
+    };
+    let tails = model.layers.iter().filter_map(tail);
+    tails.fold(keys.min(model.row_log.into()), usize::min)
 }
 
 /// Returns the layers that have a state, among these segments of the registration.
 #[must_use]
 pub fn layers_with_state(model: &Int16Model, segments: Range<usize>) -> Vec<usize> {
-    let has_attention = |&layer: &usize| {
-        let layer = model.layers.get(layer);
-        layer.is_some_and(|layer| layer.unpack().has_attention())
+    let has_state = |&layer: &usize| {
+        let layer = model.layers.get(layer).map(Int16Layer::unpack);
+        layer.is_some_and(|layer| layer.has_attention() || layer.features.delta_rule.is_some())
     };
     let layers = segments.filter_map(|segment| segment.checked_sub(1));
-    layers.filter(has_attention).collect()
+    layers.filter(has_state).collect()
 }
 
 #[cfg(test)]
@@ -429,12 +440,5 @@ mod tests {
             }
             assert_eq!(checked, whole.checked(), "{cuts:b}");
         }
-    }
-
-    #[test]
-    fn only_a_common_prefix_before_the_last_row_of_the_prompt_is_inherited() {
-        let parents: [&[u32]; 4] = [&[], &[5, 9, 7], &[5, 6], &[5, 6, 7, 8, 1, 2]];
-        let inherited = parents.map(|ids| sampled_answer().inheritable(ids));
-        assert_eq!(inherited, [0, 1, 2, 3]);
     }
 }

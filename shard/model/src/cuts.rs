@@ -3,8 +3,8 @@
 
 use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::continued::{Answer, PAGE_TOKENS};
-use obelysk_protocol::circuit::descriptor::{Int16Model, MAX_TOKENS};
-use obelysk_protocol::circuit::int16::indexed;
+use obelysk_protocol::circuit::descriptor::{DeltaRule, Int16Model, MAX_TOKENS};
+use obelysk_protocol::circuit::int16::{delta, indexed};
 use obelysk_protocol::circuit::lists::MAX_OUTPUT_VALUES;
 use obelysk_protocol::verifier::continued::{MAX_LINKS, check_model};
 use obelysk_protocol::verifier::{Registration, VerifyError};
@@ -24,6 +24,16 @@ const LOGIT_BYTES: u64 = 32;
 const STATE_BYTES: u64 = 24;
 /// The same for the coarse column of a value in fine attention, with its two lookups.
 const COARSE_VALUE_BYTES: u64 = 56;
+/// The same for one row and one channel of a delta slice's queries, keys or values, for its convolution.
+const CONVOLVED_BYTES: u64 = 350;
+/// The same for one row and one channel of its values, for the recurrence and the output gate.
+const RECURRENT_BYTES: u64 = 1000;
+/// The same for a pair of rows in one chunk and value head.
+const PAIR_BYTES: u64 = 450;
+/// The same for an entry of a head's recurrent state, in one chunk or slot.
+const ENTRY_BYTES: u64 = 250;
+/// The most slots of one link that have columns.
+const MAX_SLOTS: u64 = 3;
 /// The most scores or logits in one segment, whose lookups must stay fewer than p.
 const MAX_CELLS: u64 = 1 << 29;
 
@@ -32,7 +42,8 @@ const MAX_CELLS: u64 = 1 << 29;
 pub struct LinkLimits {
     /// The memory for the values of one segment while it is proved, without weights and caches.
     pub memory_bytes: u64,
-    /// The most new rows, unless a proof would then have too many links.
+    /// The most new rows, unless a proof would then have too many links. A hybrid is cut only between
+    /// chunks, so its links may need up to two.
     pub max_rows: usize,
 }
 
@@ -99,6 +110,11 @@ impl LinkSize {
             + CHANNEL_BYTES * channels * own
             + STATE_BYTES * state
             + COARSE_VALUE_BYTES * coarse_values;
+        let rules = model
+            .layers
+            .iter()
+            .filter_map(|it| it.features().delta_rule);
+        let layer = (rules.map(|rule| delta_slice_bytes(model, &rule, own))).fold(layer, u64::max);
         let logits = TokenBlocks::of_head(head_rows).rows() as u64 * model.head_outputs() as u64;
         Self {
             scores,
@@ -112,8 +128,23 @@ impl LinkSize {
     }
 }
 
+/// Estimates the peak memory of a delta slice with this many rows. It does not grow with the history.
+fn delta_slice_bytes(model: &Int16Model, rule: &DeltaRule, rows: u64) -> u64 {
+    let projected = rule.projected_blocks();
+    let heads = rule.heads.len() as u64;
+    let values = heads * u64::from(rule.head_dim);
+    let chunk = DeltaRule::CHUNK as u64;
+    let row_bytes = CHANNEL_BYTES * u64::from(model.width)
+        + CONVOLVED_BYTES * ((projected.count as u64) << projected.log)
+        + RECURRENT_BYTES * values
+        + PAIR_BYTES * heads * chunk;
+    let states = rows.div_ceil(chunk) + MAX_SLOTS;
+    row_bytes * rows + ENTRY_BYTES * states * values * u64::from(rule.head_dim)
+}
+
 /// Returns the rows of each link that proves `answer` after its `inherited` rows. Links are as long
-/// as the limits allow. One of a single token block is used even if it exceeds the memory.
+/// as the limits allow. One of a single token block is used even if it exceeds the memory. A hybrid
+/// inherits a multiple of a chunk.
 #[must_use]
 pub fn plan_links(
     model: LinkModel<'_>,
@@ -131,6 +162,14 @@ pub fn plan_links(
     };
     let min_rows = answer.rows().saturating_sub(inherited).div_ceil(MAX_LINKS);
     let max_rows = limits.max_rows.max(min_rows).clamp(1, MAX_TOKENS);
+    let is_hybrid = model.decoder.is_hybrid();
+    // A hybrid's next link starts at a slot, and the one that starts the answer must pass the prompt's.
+    let answer_start = answer.prompt().len();
+    let after_prompt_slot = delta::prompt_slot(answer_start) + 1..answer_start;
+    let can_end_at = |end: usize| {
+        let is_slot = end == delta::end_slot(end) && !after_prompt_slot.contains(&end);
+        !is_hybrid || is_slot || end == answer.rows()
+    };
     let mut links = Vec::new();
     let mut start = inherited;
     while start < answer.rows() {
@@ -138,9 +177,13 @@ pub fn plan_links(
         // A shorter link fills its token blocks, so that only the last one has padding.
         let shorter = (ROW_STEP..longest).step_by(ROW_STEP).rev();
         let shorter = shorter.filter(|&rows| TokenBlocks::blocks(rows).rows() == rows);
-        let mut candidates = std::iter::once(longest).chain(shorter);
-        let rows = candidates.find(|&rows| fits(&(start..start + rows)));
-        let end = start + rows.unwrap_or(longest.min(ROW_STEP));
+        let mut ends = std::iter::once(longest)
+            .chain(shorter)
+            .map(|rows| start + rows);
+        let mut later_ends = start + longest.min(ROW_STEP)..answer.rows();
+        let end = (ends.find(|&end| can_end_at(end) && fits(&(start..end))))
+            .or_else(|| later_ends.find(|&end| can_end_at(end)))
+            .unwrap_or(answer.rows());
         links.push(start..end);
         start = end;
     }

@@ -428,6 +428,28 @@ pub enum RequestError {
         /// Rows that one proof holds.
         max_rows: usize,
     },
+    /// A text is too long for one proof of a hybrid model, but not for a continued proof.
+    #[error(
+        "a prompt and its completion need up to {rows} rows, one proof of a hybrid model holds \
+         {max_rows}: prove this text on its own with `obelysk prove --continuable`, which cuts it \
+         into links"
+    )]
+    #[non_exhaustive]
+    NeedsLinks {
+        /// Rows that are needed.
+        rows: usize,
+        /// Rows that one proof holds.
+        max_rows: usize,
+    },
+    /// A batch has more prompts than one proof holds.
+    #[error("the batch has {sequences} prompts, one proof of this model holds {max}: split it")]
+    #[non_exhaustive]
+    TooManySequences {
+        /// Prompts in the batch.
+        sequences: usize,
+        /// Prompts that one proof holds.
+        max: usize,
+    },
     /// The completions could have more tokens than one proof holds.
     #[error(
         "up to {tokens} tokens would be generated, one proof of this model holds {max}: lower \
@@ -599,6 +621,12 @@ pub enum RegistrationError {
          suite: register the float model with `--attention fine` and no other advanced option"
     )]
     UnsupportedAttention,
+    /// A hybrid model was to be registered in a way that rules out continued proofs.
+    #[error(
+        "a hybrid model needs layer groups and the blake2s suite: remove --suite, --trees and \
+         --groups. A contract can verify its proofs once they are compressed"
+    )]
+    UnsupportedHybridLayout,
     /// Slices were requested for an encoder, for int8 weights or for an integer model.
     #[error("--slice-weights applies only when a float decoder is quantised to int16: remove it")]
     SlicesNeedFloatDecoder,

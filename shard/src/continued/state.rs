@@ -7,8 +7,10 @@ use crate::job::{Backend, JobError, LoadedModel};
 use crate::prover::group_tree::GroupTree;
 use obelysk_model::infer::int16::{self, LayerState};
 use obelysk_protocol::circuit::PublicInput;
-use obelysk_protocol::circuit::continued::{Prefix, Text, layers_with_state, prompt_link};
-use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::continued::{Answer, Prefix, Text, layers_with_state};
+use obelysk_protocol::circuit::descriptor::{DeltaRule, Descriptor};
+use obelysk_protocol::circuit::int16::delta;
+use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::continued::check_model;
 use obelysk_protocol::verifier::statement::check_text;
@@ -23,9 +25,9 @@ const RESTORED_ROWS: usize = 1024;
 #[derive(Clone)]
 pub struct GroupState {
     group: usize,
-    /// Only the layers with attention, by their index in the model.
+    /// Only the layers with a state, by their index in the model.
     layers: BTreeMap<usize, LayerState>,
-    /// A group without attention has none.
+    /// A group without such layers has none.
     tree: Option<Arc<GroupTree>>,
     tree_bytes: usize,
 }
@@ -96,13 +98,21 @@ pub struct History {
 }
 
 impl History {
-    /// Divides the rows with these ids.
+    /// Divides the rows with these ids. A hybrid's state also depends on its prompt slot.
     #[must_use]
-    pub fn new(ids: &[u32]) -> Self {
+    pub fn new(ids: &[u32], prompt_slot: Option<usize>) -> Self {
+        // The parts are the links of an answer that has this prompt slot. It starts with the next chunk, so
+        // that every cut is valid, or else after the text. The zeros that end it have no rows.
+        let after_text = ids.len() + 1;
+        let start = prompt_slot.map_or(after_text, |slot| after_text.min(slot + DeltaRule::CHUNK));
+        let text = [ids, &[0, 0]].concat();
+        let (prompt, completion) = text.split_at(start);
+        let answer = Answer::new(prompt, completion, None, SequenceLists::default())
+            .expect("the answer starts after the first token and before the last");
         let starts = (0..ids.len()).step_by(RESTORED_ROWS);
         let rows = starts.map(|start| start..ids.len().min(start + RESTORED_ROWS));
         Self {
-            parts: rows.map(|rows| prompt_link(ids, rows)).collect(),
+            parts: rows.map(|rows| answer.link(rows)).collect(),
         }
     }
 
@@ -210,17 +220,22 @@ impl History {
 }
 
 /// The state of a whole checkpoint, from which one process can continue it. It depends only on the
-/// model and the ids.
+/// model, the ids and a hybrid's prompt slot.
 pub struct TextState {
     checkpoint: Checkpoint,
     groups: Vec<GroupState>,
 }
 
 impl TextState {
-    pub(super) fn new(model_id: Digest, ids: &[u32], groups: Vec<GroupState>) -> Self {
+    pub(super) fn new(
+        model_id: Digest,
+        ids: &[u32],
+        prompt_slot: Option<usize>,
+        groups: Vec<GroupState>,
+    ) -> Self {
         let roots: Vec<Digest> = groups.iter().map(GroupState::root).collect();
         Self {
-            checkpoint: Checkpoint::claimed(model_id, ids, &roots),
+            checkpoint: Checkpoint::claimed(model_id, ids, &roots, prompt_slot),
             groups,
         }
     }
@@ -235,17 +250,21 @@ impl TextState {
         checkpoint: &Checkpoint,
     ) -> Result<Self, JobError> {
         let groups = model.registration().groups().len();
-        if *checkpoint.model_id() != model.id || checkpoint.state_roots().len() != groups {
+        let prompt_slot = checkpoint.prompt_slot();
+        if *checkpoint.model_id() != model.id
+            || checkpoint.state_roots().len() != groups
+            || prompt_slot.is_some() != model.registration().descriptor().is_hybrid()
+        {
             return Err(invalid("the earlier proof belongs to another model"));
         }
-        let state = Self::compute(backend, model, checkpoint.ids())?;
+        let state = Self::forward(backend, model, checkpoint.ids(), prompt_slot)?;
         for group in &state.groups {
             group.check(checkpoint)?;
         }
         Ok(state)
     }
 
-    /// Computes the state that a proof of these rows has, without proving anything.
+    /// Computes the state that the proof of one token after this prompt has, without proving anything.
     ///
     /// # Errors
     /// [`JobError`] if the weights cannot be read, or the ids are invalid for the model.
@@ -254,15 +273,26 @@ impl TextState {
         model: &LoadedModel<S, B>,
         ids: &[u32],
     ) -> Result<Self, JobError> {
+        let is_hybrid = model.registration().descriptor().is_hybrid();
+        let prompt_slot = is_hybrid.then(|| delta::prompt_slot(ids.len()));
+        Self::forward(backend, model, ids, prompt_slot)
+    }
+
+    fn forward<S: HashSuite, B: Backend>(
+        backend: &B,
+        model: &LoadedModel<S, B>,
+        ids: &[u32],
+        prompt_slot: Option<usize>,
+    ) -> Result<Self, JobError> {
         if ids.is_empty() {
             return Err(invalid("the checkpoint has no tokens"));
         }
-        let history = History::new(ids);
+        let history = History::new(ids, prompt_slot);
         let mut hidden_state = Vec::new();
         let groups = (0..model.registration().groups().len())
             .map(|group| history.forward(backend, model, group, &mut hidden_state, &|| ()))
             .collect::<Result<_, _>>()?;
-        Ok(Self::new(model.id, ids, groups))
+        Ok(Self::new(model.id, ids, prompt_slot, groups))
     }
 
     /// Returns the checkpoint that a verifier gets from the proof of this text.
@@ -275,7 +305,7 @@ impl TextState {
         &self.groups
     }
 
-    /// Returns a layer's keys and values, unless it has no attention.
+    /// Returns a layer's keys and values, or its slots, if it has either.
     #[must_use]
     pub fn layer(&self, layer: usize) -> Option<&LayerState> {
         self.groups.iter().find_map(|group| group.layer(layer))

@@ -34,7 +34,7 @@ fn lay_out<B: Backend>(
     CommittedValues::in_joint_tree(code, backend.base(cells), rows, None)
 }
 
-/// Returns the joint tree of a group's layers that have attention, unless there are none. Each layer
+/// Returns the joint tree of a group's layers that have a state, unless there are none. Each layer
 /// has its own part of a leaf, so the tree does not depend on how a proof merges layers.
 pub(crate) fn commit_layers<S: HashSuite, B: Backend>(
     backend: &B,

@@ -4,6 +4,7 @@
 use super::fixture::{LAYERS, MODEL};
 use crate::common::SimdGrinder;
 use crate::equations::{Columns, cell, column_index, recount};
+use crate::joint::JointModel;
 use obelysk_model::infer::int16::{self, FeatureTrace, LayerState};
 use obelysk_model::toy::int16_of;
 use obelysk_protocol::circuit::attention::ExpTables;
@@ -134,6 +135,7 @@ impl Default for ScoreCheat<'_> {
 /// A link's statement and witness, which a test may change before they are committed.
 #[derive(Clone)]
 pub struct Witness {
+    model: &'static JointModel,
     pub input: PublicInput,
     prefix: Prefix,
     /// The keys and values to which the link commits.
@@ -149,15 +151,24 @@ pub struct Witness {
 
 impl Witness {
     /// Runs the model on these inherited keys and values. The claimed tokens need not be its own.
-    pub fn new((input, prefix): (PublicInput, Prefix), inherited: &[LayerState]) -> Self {
-        let model = int16_of(&MODEL.model);
-        let weights = &MODEL.model.weights.segments;
+    pub fn new(statement: (PublicInput, Prefix), inherited: &[LayerState]) -> Self {
+        Self::of_model(&MODEL, statement, inherited)
+    }
+
+    /// Like [`Self::new`], for a model with the groups and the code of [`MODEL`], whose layers all have a state.
+    pub fn of_model(
+        toy: &'static JointModel,
+        (input, prefix): (PublicInput, Prefix),
+        inherited: &[LayerState],
+    ) -> Self {
+        let model = int16_of(&toy.model);
+        let weights = &toy.model.weights.segments;
         let text = Text {
             input: &input,
             prefix: Some(&prefix),
         };
-        let form = registration().layer_form_of(text);
-        let build = |index| build_for_text(&MODEL.model.descriptor, &TABLES, text, index, form);
+        let form = Registration::from(&toy.registered).layer_form_of(text);
+        let build = |index| build_for_text(&toy.model.descriptor, &TABLES, text, index, form);
         let circuits: Vec<_> = (0..LAYERS + 2).map(|i| build(i).unwrap()).collect();
         let mut columns = Vec::new();
         let mut fill = |trace: Trace<'_>, features: &FeatureTrace| {
@@ -191,6 +202,7 @@ impl Witness {
         };
         fill(head, &FeatureTrace::default());
         Self {
+            model: toy,
             input,
             prefix,
             state,
@@ -204,21 +216,27 @@ impl Witness {
     /// Like [`Self::new`], but first replaces the completion by the tokens that follow from this
     /// statement and these keys and values. There must be no token lists.
     pub fn generating(statement: (PublicInput, Prefix), inherited: &[LayerState]) -> Self {
-        let mut witness = Self::new(statement, inherited);
+        Self::new(statement, inherited).with_own_tokens(inherited)
+    }
+
+    /// Replaces the completion, as [`Self::generating`] does.
+    pub fn with_own_tokens(self, inherited: &[LayerState]) -> Self {
+        let model = self.model;
+        let mut witness = self;
         let prompt = witness.input.sequences[0].prompt as usize;
-        let weights = &MODEL.model.weights.segments[LAYERS + 1];
+        let weights = &model.model.weights.segments[LAYERS + 1];
         // Each round settles at least one more token.
         loop {
             let x = &witness.outputs[LAYERS];
             let head =
-                int16::head_of_text(int16_of(&MODEL.model), weights, x, witness.text(), None);
+                int16::head_of_text(int16_of(&model.model), weights, x, witness.text(), None);
             let completion = &mut witness.input.ids[prompt..];
             let tokens = &head.unwrap().tokens[..completion.len()];
             if completion == tokens {
                 return witness;
             }
             completion.copy_from_slice(tokens);
-            witness = Self::new((witness.input, witness.prefix), inherited);
+            witness = Self::of_model(model, (witness.input, witness.prefix), inherited);
         }
     }
 
@@ -266,8 +284,8 @@ impl Witness {
 
     /// Like [`Self::prove`], and cheats in the proof of indexed scores.
     pub fn prove_with(&self, parent: Option<&Parent>, cheat: ScoreCheat<'_>) -> ForgedLink {
-        let registered = &MODEL.registered;
-        let layout = registration().layout_of(self.text());
+        let registered = &self.model.registered;
+        let layout = Registration::from(registered).layout_of(self.text());
         let commit = |group: &Group| CommittedGroup::new(self, group, parent);
         let committed: Vec<_> = layout.groups().iter().map(commit).collect();
         let state_root = |group: &CommittedGroup| group.trees.get(2).map(GroupTree::root);
@@ -277,7 +295,7 @@ impl Witness {
         let statement = UncheckedStatement {
             witness: self,
             cheat,
-            model_id: registration().id(),
+            model_id: registered.id(),
             link: Link::new(
                 self.prefix.clone(),
                 parent.map(|parent| parent.checkpoint.clone()),
@@ -295,7 +313,7 @@ impl Witness {
         ForgedLink {
             bytes: header.write_link(&groups),
             state: Parent {
-                checkpoint: header.claimed_checkpoint(),
+                checkpoint: header.claimed_checkpoint(registered.descriptor.is_hybrid()),
                 layers: self.state.clone(),
             },
             false_claims,
@@ -340,10 +358,6 @@ impl Witness {
         let columns = merge_columns(&merged, span.clone().map(counted).collect());
         (merged.circuit, columns)
     }
-}
-
-fn registration() -> Registration<'static> {
-    Registration::from(&MODEL.registered)
 }
 
 fn row_log() -> usize {
@@ -454,7 +468,11 @@ impl CommittedGroup {
             states.push(state_rows(&witness.state));
             states.extend(parent.map(|parent| state_rows(&parent.layers)));
         }
-        let weights = open_group_tree(&MODEL.registered, MODEL.dir.path(), group.index());
+        let weights = open_group_tree(
+            &witness.model.registered,
+            witness.model.dir.path(),
+            group.index(),
+        );
         let mut trees = vec![weights.unwrap(), tree(spans.iter().map(stack).collect())];
         trees.extend(states.iter().cloned().map(tree));
         Self {
@@ -472,10 +490,11 @@ impl CommittedGroup {
         false_claims: &mut Vec<StateTree>,
     ) -> GroupProof {
         let backend = &*BACKEND;
-        let model = registration();
+        let toy = statement.witness.model;
+        let model = Registration::from(&toy.registered);
         let params = model.opening();
         let weight_rows = |segment: usize| {
-            let matrices = &MODEL.model.weights.segments[segment].matrices;
+            let matrices = &toy.model.weights.segments[segment].matrices;
             weight_stack(model.descriptor(), matrices).rows(params.h)
         };
         let mut proof = GroupProof::default();
@@ -521,7 +540,8 @@ impl CommittedGroup {
         false_claims: &mut Vec<StateTree>,
     ) -> ProvedSpan {
         let backend = &*BACKEND;
-        let registered = &MODEL.registered;
+        let toy = statement.witness.model;
+        let registered = &toy.registered;
         let descriptor = &registered.descriptor;
         let span = &self.group.spans()[index];
         let (circuit, columns) = &self.spans[index];
@@ -549,10 +569,10 @@ impl CommittedGroup {
         );
 
         let fork = &mut segment_fork::<Blake2s>(seed, statement, span.start);
-        let weights = SpanWeights::read(&MODEL.model, span.clone()).unwrap();
+        let weights = SpanWeights::read(&toy.model, span.clone()).unwrap();
         let columns: Vec<_> = columns.iter().map(|it| backend.column(it)).collect();
         let matrices = weights.matrix_rows(circuit);
-        let model = &registration();
+        let model = &Registration::from(registered);
         let cheat = if span.start == 1 {
             statement.cheat
         } else {

@@ -5,4 +5,5 @@ mod chains;
 mod fixture;
 mod forger;
 mod scores;
+mod slots;
 mod states;

@@ -106,7 +106,7 @@ fn a_parent_of_another_model_is_refused() {
     for groups in [0, 1, 3] {
         let mut roots = true_parent.state_roots().to_vec();
         roots.resize(groups, [0; 32]);
-        let parent = Checkpoint::claimed(*true_parent.model_id(), &HISTORY, &roots);
+        let parent = Checkpoint::claimed(*true_parent.model_id(), &HISTORY, &roots, None);
         let proof = with_header(&HONEST.bytes, |header| header.parent = Some(*parent.id()));
         assert_refused(&proof, &[&parent], "another model");
     }

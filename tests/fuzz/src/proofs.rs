@@ -181,15 +181,19 @@ fn parse_continued(data: &[u8]) {
         let mut written = Vec::new();
         header.write(&mut written);
         assert_eq!(written, link[..link.len() - reader.remaining()]);
-        let claimed = header.claimed_checkpoint();
-        // The header's text may be longer than any valid link's.
-        if let Ok(read) = Checkpoint::read(&claimed.write()) {
-            assert_eq!(read, claimed);
+        for is_hybrid in [false, true] {
+            let claimed = header.claimed_checkpoint(is_hybrid);
+            // The header's text may be longer than any valid link's.
+            if let Ok(read) = Checkpoint::read(&claimed.write()) {
+                assert_eq!(read, claimed);
+            }
         }
     }
-    let file = [b"OBKK\x01\0\0\0", fields].concat();
-    if let Ok(checkpoint) = Checkpoint::read(&file) {
-        assert_eq!(checkpoint.write(), file);
+    for start in [b"OBKK\x01\0\0\0", b"OBKK\x02\0\0\0"] {
+        let file = [start, fields].concat();
+        if let Ok(checkpoint) = Checkpoint::read(&file) {
+            assert_eq!(checkpoint.write(), file);
+        }
     }
 }
 

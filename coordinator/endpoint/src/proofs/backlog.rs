@@ -3,7 +3,6 @@
 
 use super::batch::{Batch, QueuedAnswer};
 use super::{Inner, Proofs, Variant};
-use obelysk_protocol::circuit::descriptor::MAX_SEQUENCES;
 use obelysk_protocol::transcript::Digest;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -113,7 +112,7 @@ impl Inner {
                 && let joined = proofs[index].joined(shape)
                 && answer.can_join(first)
                 && joined.tokens - joined.sequences <= max_rows
-                && joined.sequences <= MAX_SEQUENCES
+                && joined.sequences <= answer.max_sequences
             {
                 proofs[index] = joined;
             } else {

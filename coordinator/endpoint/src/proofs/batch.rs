@@ -49,6 +49,8 @@ pub struct QueuedAnswer {
     pub failed_attempts: u32,
     /// The tokens that its continued proof could inherit when it was queued.
     pub inherited_tokens: usize,
+    /// The most answers in one proof of its model.
+    pub(super) max_sequences: usize,
 }
 
 impl QueuedAnswer {
@@ -84,6 +86,7 @@ impl QueuedAnswer {
             digest,
             failed_attempts: 0,
             inherited_tokens: 0,
+            max_sequences: MAX_SEQUENCES,
         }
     }
 
@@ -289,7 +292,7 @@ fn select(queue: &[QueuedAnswer], index: usize, batching: &Batching) -> Selectio
             continue;
         }
         rows += other.rows();
-        if rows > max_rows || indices.len() == MAX_SEQUENCES {
+        if rows > max_rows || indices.len() == answer.max_sequences {
             rows = max_rows;
             break;
         }

@@ -126,7 +126,7 @@ impl Proofs {
             if parent.scope == scope {
                 lineage.since = earlier.since;
             }
-            lineage.inherited_tokens = queued.inheritable(parent.checkpoint.ids());
+            lineage.inherited_tokens = parent.checkpoint.inheritable(queued.prompt());
             lineage.new_tokens -= lineage.inherited_tokens;
             lineage.parent = Some(parent.parent);
             inner.parents.remember(parent);

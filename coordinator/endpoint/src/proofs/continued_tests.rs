@@ -85,7 +85,7 @@ impl Server {
             .inner()
             .choose_parent(&batch.members[0].0)
             .cloned();
-        let checkpoint = Checkpoint::claimed(MODEL, &batch.ids[..batch.ids.len() - 1], &[]);
+        let checkpoint = Checkpoint::claimed(MODEL, &batch.ids[..batch.ids.len() - 1], &[], None);
         let finished =
             self.proofs
                 .finish_continued(&batch, &proved(number), parent.clone(), checkpoint);

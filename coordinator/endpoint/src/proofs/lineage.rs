@@ -49,6 +49,9 @@ pub struct Parent {
 pub struct StoredCheckpoint {
     checkpoint: String,
     state_roots: String,
+    /// Only a hybrid has one. Like the numbers of tokens, it is not sealed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    prompt_slot: Option<usize>,
 }
 
 impl StoredCheckpoint {
@@ -60,6 +63,7 @@ impl StoredCheckpoint {
         Ok(Self {
             checkpoint: seal(ID_CONTEXT, checkpoint.id())?,
             state_roots: seal(ROOTS_CONTEXT, checkpoint.state_roots().as_flattened())?,
+            prompt_slot: checkpoint.prompt_slot(),
         })
     }
 
@@ -75,7 +79,8 @@ impl StoredCheckpoint {
         key: Option<&DataKey>,
     ) -> Option<Checkpoint> {
         let roots = hex::decode(open(key, ROOTS_CONTEXT, &self.state_roots)?).ok()?;
-        let checkpoint = Checkpoint::claimed(model, ids, roots.as_chunks::<32>().0);
+        let checkpoint =
+            Checkpoint::claimed(model, ids, roots.as_chunks::<32>().0, self.prompt_slot);
         (parse_hex::<32>(&self.id(key)?)? == *checkpoint.id()).then_some(checkpoint)
     }
 }

@@ -89,6 +89,8 @@ struct Inner {
     /// For each model that can prove conversations: the limit on the tokens after the first prompt.
     /// `None` until a prover has started.
     max_spans: Option<BTreeMap<Digest, usize>>,
+    /// The most answers in one proof of each model, once a prover has started.
+    max_sequences: BTreeMap<Digest, usize>,
     last_turns: conversation::LastTurns,
     parents: parents::Parents,
     /// For each model whose proofs this server cannot continue: the reason.

@@ -70,16 +70,6 @@ impl Parents {
     }
 }
 
-impl QueuedAnswer {
-    /// Returns the number of these rows that its proof can inherit. The prompt's last row predicts the
-    /// answer's first token, so it is always proved.
-    pub(super) fn inheritable(&self, rows: &[u32]) -> usize {
-        let prompt = self.prompt();
-        let pairs = prompt.iter().zip(rows).take(prompt.len().saturating_sub(1));
-        pairs.take_while(|(own, parent)| own == parent).count()
-    }
-}
-
 impl Inner {
     /// Whether a chain may grow. A proof stays as long as its descendants, so a chain ends once its
     /// first proof is due to expire.
@@ -88,7 +78,7 @@ impl Inner {
         lineage.depth < MAX_DEPTH && self.retention.is_none_or(|it| age_s <= it.as_secs())
     }
 
-    /// Returns the proof that shares the longest prefix with an answer's prompt, or why there is none.
+    /// Returns the proof from which an answer inherits the most tokens, or why there is none.
     /// Among equals, it takes the one that a new client verifies soonest.
     pub(super) fn choose_parent(&self, answer: &QueuedAnswer) -> Result<&Candidate, &'static str> {
         let mut reason = NO_COMMON_PREFIX;
@@ -99,7 +89,7 @@ impl Inner {
                 continue;
             }
             let rows = candidate.checkpoint.ids();
-            let common = answer.inheritable(rows);
+            let common = candidate.checkpoint.inheritable(answer.prompt());
             let is_worthwhile =
                 common >= MIN_INHERITED_TOKENS.min(rows.len().div_ceil(SHARE_DIVISOR));
             match self.lineage(candidate.parent.id).filter(|_| is_worthwhile) {

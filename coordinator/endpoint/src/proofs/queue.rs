@@ -50,7 +50,7 @@ impl Inner {
             && record.released == State::Deferred
             && record.preferred == Some(State::Deferred);
         let parent = self.choose_parent(&answer).ok();
-        let inherited = parent.map(|parent| answer.inheritable(parent.checkpoint.ids()));
+        let inherited = parent.map(|parent| parent.checkpoint.inheritable(answer.prompt()));
         answer.inherited_tokens = inherited.unwrap_or(0);
         answer.turn.can_join = can_wait
             && answer.ids.len() <= MAX_JOINED_TOKENS
@@ -157,6 +157,9 @@ impl Inner {
             is_awaited |= record.is_awaited;
         }
         answer.is_awaited |= is_awaited;
+        if let Some(&max_sequences) = self.max_sequences.get(&answer.model) {
+            answer.max_sequences = max_sequences;
+        }
         self.waiting.insert(position, answer);
     }
 
@@ -219,7 +222,7 @@ impl Inner {
         }
     }
 
-    /// Learns which models can prove conversations, and joins the turns that already wait.
+    /// Learns the models' limits and which can prove conversations, and joins the turns that already wait.
     pub(super) fn set_models(&mut self, models: &[Arc<Model>], batching: &Batching) {
         if self.max_spans.is_some() {
             return;
@@ -230,6 +233,9 @@ impl Inner {
         let max_span =
             |model: &Arc<Model>| (model.id, model.about.registered.descriptor.max_tokens());
         self.max_spans = Some(models.iter().filter(can_join).map(max_span).collect());
+        let max_sequences =
+            |model: &Arc<Model>| (model.id, model.about.registered.descriptor.max_sequences());
+        self.max_sequences = models.iter().map(max_sequences).collect();
         for answer in std::mem::take(&mut self.waiting) {
             self.push(answer);
         }

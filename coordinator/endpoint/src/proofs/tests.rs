@@ -70,6 +70,20 @@ fn answers_of_one_key_share_a_proof_up_to_the_row_limit() {
 }
 
 #[test]
+fn a_batch_is_full_at_its_models_limit_on_sequences() {
+    let mut inner = super::Inner::default();
+    inner.max_sequences.insert([1; 32], 2);
+    (1..=3).for_each(|number| inner.push(queued(number, "a", &[1, number.into()], 1)));
+    let patient = Batching {
+        wait: Duration::from_secs(60),
+        ..NO_WAIT
+    };
+    let batch = take_batch(&mut inner.waiting, &patient).unwrap();
+    assert_eq!(members(&batch), [(1, 0), (2, 1)]);
+    assert!(take_batch(&mut inner.waiting, &patient).is_err());
+}
+
+#[test]
 fn answers_with_different_sampling_are_not_duplicates() {
     let sampled = |i, seed| {
         let sampling = Some(Sampling {

@@ -26,7 +26,8 @@ pub fn print_chain(
     let first = &links[0].header;
     let last = &links[links.len() - 1].header;
     let header = &last.header;
-    open_model(home, args, &header.model_id, bytes)?;
+    let model = open_model(home, args, &header.model_id, bytes)?;
+    let is_hybrid = (model.as_ref()).is_some_and(|it| it.registered.descriptor.is_hybrid());
     let ids = [last.prefix.ids(), &header.ids].concat();
     let prompt = last.prefix.answer_start();
     let sampling = header.sequences[0].sampling;
@@ -40,13 +41,16 @@ pub fn print_chain(
     let decoding = DecodingReport::new(&last_lists.decoding(None), is_masked);
     let parent = first.parent.map(|id| hex(&id));
     let inherited = first.prefix.ids().len();
-    let checkpoint = hex(last.claimed_checkpoint().id());
+    let checkpoint = hex(last.claimed_checkpoint(is_hybrid).id());
+    // A hybrid's checkpoint has another id, and only the model shows that it is one.
+    let hybrid_checkpoint = (model.is_none()).then(|| hex(last.claimed_checkpoint(true).id()));
     let lengths = sequence_lengths(&sequences);
     out.json(&json!({
         "version": header.version, "suite": header.suite, "mode": header.mode, "key": null,
         "model_id": hex(&header.model_id), "ids": ids, "sequences": lengths,
         "sampling": sampling_params(&sequences), "decoding": [decoding.to_json()],
         "parent": parent, "inherited_tokens": inherited, "checkpoint": checkpoint,
+        "hybrid_checkpoint": hybrid_checkpoint,
         "links": links.iter().map(link_json).collect::<Vec<_>>(),
         "proof_bytes": bytes.len(), "verified": false,
     }));
@@ -82,6 +86,9 @@ pub fn print_chain(
         "checkpoint",
         format_args!("{checkpoint}, if the proof is valid"),
     );
+    if let Some(id) = hybrid_checkpoint {
+        out.field("or", format_args!("{id}, if its model is a hybrid"));
+    }
     Ok(())
 }
 
@@ -104,11 +111,14 @@ pub fn print_checkpoint(
     open_model(home, args, checkpoint.model_id(), bytes)?;
     out.json(&json!({
         "checkpoint": hex(checkpoint.id()), "model_id": hex(checkpoint.model_id()),
-        "ids": checkpoint.ids(), "verified": false,
+        "ids": checkpoint.ids(), "slots": checkpoint.slots(), "verified": false,
     }));
     print_heading(out, args, bytes);
     out.field("model id", hex(checkpoint.model_id()));
     print_tokens(out, checkpoint.ids());
+    if let Some([first, last]) = checkpoint.slots() {
+        out.field("continues", format_args!("after {first} or {last} tokens"));
+    }
     out.field("checkpoint", hex(checkpoint.id()));
     Ok(())
 }

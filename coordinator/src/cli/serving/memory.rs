@@ -7,6 +7,7 @@ use obelysk_model::infer::kv_bytes_per_token;
 use obelysk_model::validate::segment_memory_bytes;
 use obelysk_node::group_memory::largest_item_bytes;
 use obelysk_node::prover_engine::largest_item_of;
+use obelysk_protocol::circuit::continued::state_cells;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_runtime::inference::generation_devices::GenerationDevices;
@@ -104,13 +105,15 @@ impl Memory {
 }
 
 /// Estimates the memory with which a local process proves any text of this length in links: that of the
-/// last link, and the keys and values of the text and of its parent. Returns `None` if even the
+/// last link, and the states of the text and of its parent. Returns `None` if even the
 /// shortest link exceeds what a link may use.
 fn link_bytes(model: &Registered, tokens: usize, node_bytes: usize) -> Option<usize> {
     let rows = tokens.saturating_sub(MIN_LINK_ROWS)..tokens;
     let shortest = LinkSize::new(LinkModel::new(&model.into()).ok()?, &rows, MIN_LINK_ROWS);
     let limit = node_limits(node_bytes as u64).memory_bytes;
-    let states = 2 * tokens * kv_bytes_per_token(&model.descriptor);
+    let decoder = model.descriptor.int16()?;
+    let cells = (0..decoder.layers.len()).map(|layer| state_cells(decoder, layer, tokens));
+    let states = usize::try_from(2 * size_of::<i16>() as u64 * cells.sum::<u64>()).ok()?;
     let limit = usize::try_from(limit)
         .ok()
         .filter(|_| shortest.memory_bytes <= limit)?;

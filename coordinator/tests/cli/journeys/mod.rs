@@ -35,6 +35,8 @@ enum Choice {
     Hidden,
     Dense,
     Experts,
+    /// The gated delta rule in one layer, and gated attention in another.
+    Hybrid,
     Blake2s,
     Poseidon,
     Grouped,
@@ -49,7 +51,7 @@ enum Choice {
     DefaultLevel,
     /// `serve --oldest-verifier 0.2.2`, at which constraints come with sampling options and a bias.
     NewestLevel,
-    /// The attention that `model register` gives by default.
+    /// The attention that `model register` gives by default, except to a hybrid.
     Standard,
     Fine,
 }
@@ -63,7 +65,7 @@ const CHOICES: &[&[Choice]] = &[
     &[Cpu, Gpu],
     &[Greedy, Sampled, Upstream],
     &[Plain, Hidden],
-    &[Dense, Experts],
+    &[Dense, Experts, Hybrid],
     &[Blake2s, Poseidon],
     &[Grouped, Ungrouped],
     &[OneTurn, Conversation],
@@ -93,6 +95,9 @@ const REFUSED: &[([Choice; 2], &str)] = &[
     ([Upstream, Hidden], "hidden weights"),
     ([Upstream, Poseidon], "registered for a contract"),
     ([Hidden, Poseidon], "hidden"),
+    ([Hybrid, Hidden], "hidden"),
+    ([Hybrid, Poseidon], "a hybrid model needs"),
+    ([Hybrid, Ungrouped], "a hybrid model needs"),
     ([Hidden, Fine], "fine attention needs"),
     ([Poseidon, Fine], "fine attention needs"),
     ([Ungrouped, Fine], "fine attention needs"),
@@ -116,7 +121,7 @@ journeys! {
     local_poseidon:      OneProcess                                      DefaultLevel Standard Cpu Greedy   Plain  Experts Poseidon Ungrouped Conversation;
     local_sampled:       OneProcess                                      NewestLevel  Standard Cpu Sampled  Plain  Experts Blake2s  Ungrouped Conversation;
     local_upstream:      OneProcess                                      DefaultLevel Standard Cpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn;
-    local_fine:          OneProcess                                      NewestLevel  Fine     Cpu Sampled  Plain  Dense   Blake2s  Grouped   OneTurn;
+    local_fine:          OneProcess                                      NewestLevel  Fine     Cpu Sampled  Plain  Hybrid  Blake2s  Grouped   OneTurn;
     #[ignore = "long: the stand-in GPU interprets several proofs"]
     local_gpu:           OneProcess                                      DefaultLevel Standard Gpu Greedy   Hidden Experts Blake2s  Grouped   Conversation;
     #[ignore = "long: Poseidon hashes slowly"]
@@ -126,11 +131,13 @@ journeys! {
     pushed_upstream:     OneCoordinator    Pushed            Quic Folder DefaultLevel Standard Cpu Upstream Plain  Dense   Blake2s  Ungrouped Conversation Attached;
     pushed_fine:         OneCoordinator    Pushed            Quic Folder DefaultLevel Fine     Cpu Greedy   Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
     pushed_hidden:       OneCoordinator    Pushed            Tcp  Bucket DefaultLevel Standard Cpu Greedy   Hidden Dense   Blake2s  Grouped   OneTurn      Attached;
-    replicated:          ThreeCoordinators ClusterRegistered Quic Folder NewestLevel  Standard Cpu Greedy   Plain  Dense   Blake2s  Grouped   Conversation Attached;
+    replicated:          ThreeCoordinators ClusterRegistered Quic Folder NewestLevel  Standard Cpu Greedy   Plain  Hybrid  Blake2s  Grouped   Conversation Attached;
     pushed_experts:      OneCoordinator    Pushed            Tcp  Folder DefaultLevel Standard Cpu Sampled  Hidden Experts Blake2s  Ungrouped OneTurn      Attached;
     replicated_hidden:   ThreeCoordinators Pushed            Quic Bucket NewestLevel  Standard Cpu Sampled  Hidden Experts Blake2s  Grouped   OneTurn      Detached;
     #[ignore = "long: the stand-in GPU interprets several proofs"]
     replicated_gpu:      ThreeCoordinators Pushed            Tcp  Bucket NewestLevel  Fine     Gpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn      Detached;
+    #[ignore = "long: the stand-in GPU interprets several proofs"]
+    hybrid_gpu:          OneCoordinator    Pushed            Tcp  Bucket DefaultLevel Fine     Gpu Upstream Plain  Hybrid  Blake2s  Grouped   OneTurn      Detached;
     #[ignore = "long: Poseidon hashes slowly"]
     replicated_poseidon: ThreeCoordinators Pushed            Tcp  Bucket DefaultLevel Standard Cpu Sampled  Plain  Dense   Poseidon Ungrouped OneTurn      Attached;
     #[ignore = "long: Poseidon hashes slowly"]

@@ -51,6 +51,21 @@ pub fn write_checkpoint(machine: &Machine, has_experts: bool) {
     machine.home.write_short_texts("checkpoint");
 }
 
+/// Writes the checkpoint that these choices need.
+fn write_chosen_checkpoint(machine: &Machine, choices: &[Choice]) {
+    if !choices.contains(&Hybrid) {
+        return write_checkpoint(machine, choices.contains(&Experts));
+    }
+    let folder = machine.home.path("checkpoint");
+    std::fs::create_dir_all(&folder).unwrap();
+    let options = Options {
+        vocab: tiny::MIN_VOCAB,
+        ..Options::for_family(Family::Mistral)
+    };
+    tiny::write_hybrid(&folder, 7, &options).unwrap();
+    machine.home.write_short_texts("checkpoint");
+}
+
 /// Runs every step with these choices.
 pub fn run(choices: &[Choice]) {
     let mut journey = Journey::start(choices);
@@ -74,7 +89,7 @@ pub fn run(choices: &[Choice]) {
     let has_short_blocks = [Grouped, Plain, Blake2s]
         .iter()
         .all(|c| choices.contains(c));
-    if has_short_blocks && quick_or_long(journey.has(Cpu), true) {
+    if has_short_blocks && !journey.has(Hybrid) && quick_or_long(journey.has(Cpu), true) {
         journey.prove_a_short_block();
     }
 }
@@ -82,7 +97,7 @@ pub fn run(choices: &[Choice]) {
 /// Returns the message with which the first command that knows both choices refuses them.
 pub fn refusal(pair: &[Choice; 2]) -> String {
     let owner = Machine::new("auto", None);
-    write_checkpoint(&owner, pair.contains(&Experts));
+    write_chosen_checkpoint(&owner, pair);
     // A refusal at the start needs no request to any server.
     let server = MockServer::start(|_| Response::new(503, ""));
     let flags = registration_flags(pair);
@@ -111,6 +126,7 @@ fn registration_flags(choices: &[Choice]) -> String {
     let flags = choices.iter().map(|choice| match choice {
         Hidden => " --hidden",
         Fine => " --attention fine",
+        Standard if choices.contains(&Hybrid) => " --attention standard",
         // This suite prefers int8 weights, which nodes neither register nor generate with.
         Poseidon => " --suite poseidon252 --weights int16",
         Grouped if choices.contains(&Hidden) || choices.contains(&Poseidon) => " --trees groups",
@@ -185,7 +201,7 @@ impl<'a> Journey<'a> {
         // Without NVRTC, this prints a notice and the journey runs on the CPU.
         let gpu = has(Gpu).then(stand_in).flatten();
         let owner = Machine::new(transport, gpu.as_ref().filter(|_| has(OneProcess)));
-        write_checkpoint(&owner, has(Experts));
+        write_chosen_checkpoint(&owner, choices);
         let (chain, chain_flags) =
             Chain::start(&owner, has(Poseidon) && has(Greedy) && has(Ungrouped));
         let mut coordinator_flags = format!("--submit {chain_flags}");
@@ -388,7 +404,10 @@ impl<'a> Journey<'a> {
         // One process with a GPU refuses `--gpu-only` for a continued proof.
         let cluster_flags = self.cluster.as_ref().map_or("", |_| &self.prover_flags);
         let flags = format!("--model tiny {}", self.sampling_flags());
-        let first = format!("prove {flags} --prompt Hi --max-tokens 2 --continuable --out a.obk");
+        // A hybrid inherits only whole chunks of 64 tokens.
+        let prompt = "0".repeat(if self.has(Hybrid) { 72 } else { 0 }) + "Hi";
+        let first =
+            format!("prove {flags} --prompt {prompt} --max-tokens 2 --continuable --out a.obk");
         let reasons = [
             (Hidden, "hidden weights cannot be continued"),
             (Poseidon, "a contract cannot verify continued proofs"),
@@ -400,7 +419,7 @@ impl<'a> Journey<'a> {
             assert!(message.contains(reason), "{message}");
             return;
         }
-        let request = format!("{flags} --prompt Hint");
+        let request = format!("{flags} --prompt {prompt}nt");
         let second = format!("prove {request} --max-tokens 2 --continue a.obk --out b.obk");
         self.owner.run(&first);
         self.owner.run(&second);
@@ -558,7 +577,11 @@ impl<'a> Journey<'a> {
 
     /// Serves a model that reasons in free tokens, and then makes a call in masked ones.
     fn call_a_strict_tool(&self) {
-        scripted::write_checkpoint(&self.owner.home, "scripted");
+        if self.has(Hybrid) {
+            scripted::write_hybrid_checkpoint(&self.owner.home, "scripted");
+        } else {
+            scripted::write_checkpoint(&self.owner.home, "scripted");
+        }
         let flags = registration_flags(self.choices).replace("tiny", "agent");
         self.owner.run(&format!("model register scripted {flags}"));
         if let Some(cluster) = &self.cluster {

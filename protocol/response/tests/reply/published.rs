@@ -1,6 +1,10 @@
 //! Checks that the reasoning and calls that published chat templates write are read back.
 
+use crate::constraints::{Prepared, tools};
 use crate::model::{HARMONY, Model, chat, parts};
+use obelysk_protocol::circuit::int16::delta::prompt_slot;
+use obelysk_protocol::verifier::Checkpoint;
+use obelysk_text::tokenizer::Tokenize;
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -92,4 +96,81 @@ fn check(model: &Model, reasoning: &str) {
     // Gemma's template sorts the keys itself.
     let is_in_order = answer.find("Zoë") < answer.find("account");
     assert!(is_in_order || answer.contains("call:pay"), "{answer}");
+}
+
+/// Qwen3.5's reasoning and call. Its prompt has opened the reasoning.
+const QWEN_CALL: &str = "I should pay, because the user has asked for it, and the amount is small.\n\
+    </think>\n\n<tool_call>\n<function=pay>\n<parameter=euros>\n5\n</parameter>\n</function>\n\
+    </tool_call>";
+
+/// Returns each template of Qwen3.5 and 3.6 with an answer, with reasoning and without.
+fn qwen_cases() -> Vec<(Model, Value, &'static str)> {
+    let Some(folder) = std::env::var_os("OBELYSK_TEMPLATES") else {
+        println!("SKIPPED: set OBELYSK_TEMPLATES to trl's folder `chat_templates`");
+        return Vec::new();
+    };
+    let (_, call) = QWEN_CALL.split_once("</think>\n\n").unwrap();
+    let mut cases = Vec::new();
+    for name in ["qwen3_5_think", "qwen3_5_nothink", "qwen3_6"] {
+        let source = std::fs::read_to_string(Path::new(&folder).join(format!("{name}.jinja")));
+        let special = ["<|im_end|>", "<|im_start|>", "<think>", "</think>"];
+        for (reasons, answer) in [(true, QWEN_CALL), (false, call)] {
+            let model = Model::new(source.as_ref().unwrap(), &special);
+            let options = json!({ "enable_thinking": reasons });
+            let fields = json!({
+                "tools": tools(), "chat_template_kwargs": options, "oldest_verifier": "0.2.2",
+            });
+            cases.push((model, fields, answer));
+        }
+    }
+    cases
+}
+
+#[test]
+fn qwen_reasons_freely_and_then_follows_a_strict_tool() {
+    for (model, fields, answer) in qwen_cases() {
+        let prepared = Prepared::new(&model, fields);
+        assert!(prepared.request.ignored.is_empty());
+        let (reasoning, _) = answer.split_once("\n</think>").unwrap_or_default();
+        let expected = json!([reasoning, "", ["pay", { "euros": 5 }]]);
+        assert_eq!(prepared.reply(answer), expected);
+        assert!(prepared.free_text(answer).starts_with(reasoning));
+        assert!(prepared.forbids(&answer.replace('5', "9")));
+    }
+}
+
+#[test]
+fn qwens_next_turn_inherits_a_slot_although_its_template_drops_the_reasoning() {
+    for (model, mut fields, answer) in qwen_cases() {
+        fields["model"] = json!("m");
+        let encode = |messages: &[&Value]| {
+            let mut body = fields.clone();
+            body["messages"] = json!(messages);
+            model.encode(&body).unwrap()
+        };
+        // The prompt ends at every place of a chunk.
+        for length in 1..=64 {
+            let user = json!({ "role": "user", "content": "a".repeat(length) });
+            let prompt = encode(&[&user]);
+            let reply = model.complete(&prompt, answer).reply;
+            let function = json!({ "name": "pay", "arguments": reply.calls[0].arguments });
+            let reply = json!({
+                "role": "assistant", "reasoning": reply.reasoning,
+                "tool_calls": [{ "id": "call00001", "function": function }],
+            });
+            let result = json!({ "role": "tool", "tool_call_id": "call00001", "content": "PAID" });
+
+            let rows = [
+                prompt.ids.clone(),
+                model.tokenizer.to_ids(answer, false).unwrap(),
+            ]
+            .concat();
+            let slot = prompt_slot(prompt.ids.len());
+            let checkpoint = Checkpoint::claimed([0; 32], &rows, &[], Some(slot));
+            let step = encode(&[&user, &reply, &result]);
+            let turn = encode(&[&user, &reply, &result, &user]);
+            let inherited = [turn, step].map(|next| checkpoint.inheritable(&next.ids));
+            assert_eq!(Some(inherited), checkpoint.slots(), "{length}");
+        }
+    }
 }

@@ -1,7 +1,7 @@
 //! Describes a *delta slice*: a layer with a recurrent state in place of attention
 //! (`docs/specification/delta-rule.md`).
 
-use super::{HeadOrder, Int16Model, LayerParams};
+use super::{Descriptor, HeadOrder, Int16Model, LayerParams, MAX_SEQUENCES};
 use crate::circuit::shape::Blocks;
 use std::ops::Range;
 
@@ -193,5 +193,23 @@ impl Int16Model {
     #[must_use]
     pub fn is_hybrid(&self) -> bool {
         (self.layers.iter()).any(|layer| layer.features().delta_rule.is_some())
+    }
+}
+
+impl Descriptor {
+    /// See [`Int16Model::is_hybrid`].
+    #[must_use]
+    pub fn is_hybrid(&self) -> bool {
+        self.int16().is_some_and(Int16Model::is_hybrid)
+    }
+
+    /// Returns the most sequences in one proof.
+    #[must_use]
+    pub fn max_sequences(&self) -> usize {
+        if self.is_hybrid() {
+            DeltaRule::MAX_SEQUENCES
+        } else {
+            MAX_SEQUENCES
+        }
     }
 }

@@ -259,7 +259,9 @@ impl Registered {
     #[must_use]
     pub fn max_text_tokens(&self) -> usize {
         let is_fine = (self.descriptor.int16()).is_some_and(|model| model.has_fine_attention());
-        if is_fine && self.is_grouped() && self.tables.is_none() {
+        // A hybrid has no passes, so its links go further even with standard attention.
+        let needs_links = is_fine || self.descriptor.is_hybrid();
+        if needs_links && self.is_grouped() && self.tables.is_none() {
             self.descriptor.max_continued_tokens()
         } else {
             self.max_tokens()

@@ -59,8 +59,9 @@ pub fn check_link(
     let inherited_bits = parent.map_or(f64::INFINITY, Checkpoint::security_bits);
     accepted.security_bits = soundness::weaker(accepted.security_bits, inherited_bits);
     require_security(&accepted)?;
+    let checkpoint = header.claimed_checkpoint(model.descriptor.is_hybrid());
     Ok(VerifiedLink {
-        checkpoint: (header.claimed_checkpoint()).with_security_bits(accepted.security_bits),
+        checkpoint: checkpoint.with_security_bits(accepted.security_bits),
         accepted,
         prefix,
     })

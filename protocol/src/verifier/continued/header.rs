@@ -2,6 +2,7 @@
 
 use super::{CONTINUED_PROOF_VERSION, Checkpoint, Link};
 use crate::circuit::continued::{MAX_CONTINUED_TOKENS, Prefix};
+use crate::circuit::int16::delta;
 use crate::transcript::Digest;
 use crate::verifier::bytes::{BytesError, Reader, put_count};
 use crate::verifier::error::VerifyError;
@@ -88,14 +89,16 @@ impl LinkHeader {
         })
     }
 
-    /// Returns the checkpoint that the link gives if it is valid.
+    /// Returns the checkpoint that the link gives if it is valid. Its bytes do not say whether its
+    /// model is a hybrid.
     ///
     /// # Soundness
     /// Only a prover may use it before the link is verified.
     #[must_use]
-    pub fn claimed_checkpoint(&self) -> Checkpoint {
+    pub fn claimed_checkpoint(&self, is_hybrid: bool) -> Checkpoint {
         let mut ids = [self.prefix.ids(), &self.header.ids].concat();
         ids.pop();
-        Checkpoint::claimed(self.header.model_id, &ids, &self.state_roots)
+        let prompt_slot = is_hybrid.then(|| delta::prompt_slot(self.prefix.answer_start()));
+        Checkpoint::claimed(self.header.model_id, &ids, &self.state_roots, prompt_slot)
     }
 }

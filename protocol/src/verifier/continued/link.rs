@@ -3,9 +3,12 @@
 use super::Checkpoint;
 use crate::circuit::continued::{Prefix, Text, layers_with_state};
 use crate::circuit::descriptor::{Descriptor, Int16Model, MAX_TOKENS};
+use crate::circuit::int16::delta;
 use crate::transcript::{Digest, Machine, Transcript};
 use crate::verifier::error::VerifyError;
 use crate::verifier::registration::Registration;
+
+const NO_SLOT: &str = "a hybrid's link must start at one of its parent's slots";
 
 /// Checks that proofs of this registration can be continued, and returns its model.
 ///
@@ -70,7 +73,17 @@ pub(in crate::verifier) fn check_prefix(
         start == text.first_checked()
             || ((1..=text.inherited()).contains(&start) && sequence.prompt == 1)
     };
-    require(is_valid, "the answer's start does not fit the checked rows")
+    require(is_valid, "the answer's start does not fit the checked rows")?;
+    if descriptor.is_hybrid() {
+        let inherited = text.inherited();
+        require(inherited == delta::end_slot(inherited), NO_SLOT)?;
+        // The link that starts the answer must pass the prompt slot, which later ones only copy.
+        require(
+            start <= inherited || inherited <= delta::prompt_slot(start),
+            "the link starts after its own prompt slot",
+        )?;
+    }
+    Ok(())
 }
 
 /// The part of a link's statement that other proofs lack.
@@ -123,14 +136,17 @@ impl Link {
             "a link has a parent exactly if it inherits rows",
         )?;
         if let Some(parent) = &self.parent {
-            let is_same_model =
-                parent.model_id() == model_id && parent.state_roots().len() == model.groups.len();
+            let is_same_model = parent.model_id() == model_id
+                && parent.state_roots().len() == model.groups.len()
+                && parent.prompt_slot().is_some() == decoder.is_hybrid()
+                && parent.has_valid_slots();
             require(is_same_model, "the checkpoint belongs to another model")?;
             // A row's keys and values depend only on the ids up to it, so equal ids suffice.
             require(
                 parent.ids().starts_with(self.prefix.ids()),
                 "the inherited tokens are not the first tokens of the checkpoint",
             )?;
+            parent.slots().map_or(Ok(()), |it| self.check_slots(it))?;
         }
         require(
             self.state_roots.len() == model.groups.len(),
@@ -142,6 +158,18 @@ impl Link {
             *root == Digest::default() || !layers_with_state(decoder, group.segments()).is_empty()
         });
         require(is_canonical, "a group without attention has a state")
+    }
+
+    /// Checks a hybrid's link against the positions of its parent's slots.
+    fn check_slots(&self, parent: [usize; 2]) -> Result<(), VerifyError> {
+        let inherited = self.prefix.ids().len();
+        require(parent.contains(&inherited), NO_SLOT)?;
+        // A link that resumes the answer copies the parent's first slot into its own.
+        let start = self.prefix.answer_start();
+        require(
+            start > inherited || parent[0] == delta::prompt_slot(start),
+            "the link resumes an answer, but its parent has another prompt slot",
+        )
     }
 
     /// Adds the link to the main transcript, so that both states precede the seed.

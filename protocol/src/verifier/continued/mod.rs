@@ -2,7 +2,8 @@
 //!
 //! Such a proof is a chain of *links*. A link is verified like a proof with layer groups, but also
 //! commits to its layers' keys and values, their *state*. It may inherit any prefix of the state of
-//! its *parent*: the link before it, or a [`Checkpoint`] that the caller supplies.
+//! its *parent*: the link before it, or a [`Checkpoint`] that the caller supplies. A hybrid's
+//! recurrent states can be inherited only at two positions, their *slots*.
 //!
 //! | Step | File |
 //! |---|---|

@@ -70,7 +70,7 @@ impl GroupOracles {
     /// Adds an oracle of the last span's keys and values.
     #[doc(hidden)]
     pub fn push_state(&mut self, state: &StateOracle) {
-        let rows = vec![state.layer_rows; state.layers.len()];
+        let rows = state.layer_rows.clone();
         self.oracles.push(GroupOracle::State(state.tree, rows));
     }
 

@@ -9,6 +9,7 @@
 mod deepseek_v3;
 mod gemma4;
 mod gpt2;
+mod hybrid;
 mod seeded;
 mod tokenizer;
 mod variant;
@@ -20,6 +21,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
+#[doc(hidden)]
+pub use hybrid::write_hybrid;
 pub use seeded::{seeded_bytes, write_seeded};
 pub use tokenizer::{BOS, EOS, MIN_VOCAB};
 pub use variant::Variant;

@@ -4,10 +4,9 @@
 use super::operations::{Caches, OperationCounts};
 use crate::cuts::{LinkLimits, LinkModel, plan_links};
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::circuit::continued::{
-    Answer, MAX_CONTINUED_TOKENS, PAGE_TOKENS, StateLayout, layers_with_state,
-};
+use obelysk_protocol::circuit::continued::{Answer, MAX_CONTINUED_TOKENS, state_cells};
 use obelysk_protocol::circuit::descriptor::{Int16Model, MAX_TOKENS};
+use obelysk_protocol::circuit::int16::delta::{end_slot, prompt_slot};
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::transcript::Digest;
@@ -117,22 +116,28 @@ impl Step {
             .ok_or_else(|| VerifyError::Input("a step needs a prompt and an answer".to_owned()))?;
         let model_id = model.id();
         let roots = vec![Digest::default(); model.groups().len()];
+        let own_slot = (model.descriptor().is_hybrid()).then(|| prompt_slot(prompt.len()));
         let statement = |rows: Range<usize>| {
             let has_parent = rows.start > 0;
+            let slot = own_slot.map(|slot| slot.min(rows.start));
             let (input, prefix) = answer.link(rows);
-            let parent = has_parent.then(|| Checkpoint::claimed(model_id, prefix.ids(), &roots));
+            let parent =
+                has_parent.then(|| Checkpoint::claimed(model_id, prefix.ids(), &roots, slot));
             LazyStatement::for_link(&model, input, Link::new(prefix, parent, roots.clone()))
         };
-        let links = plan_links(link_model, &answer, self.inherited_tokens, limits);
+        // A hybrid proves the tokens after its parent's last slot again.
+        let inherited = own_slot.map_or(self.inherited_tokens, |slot| {
+            slot.min(end_slot(self.inherited_tokens))
+        });
+        let links = plan_links(link_model, &answer, inherited, limits);
         links.into_iter().map(statement).collect()
     }
 
-    /// Returns the size of the keys and values that a prover retains in order to continue this step.
+    /// Returns the size of the state that a prover retains in order to continue this step.
     #[must_use]
     pub fn state_bytes(self, model: &Int16Model) -> u64 {
-        let layers = layers_with_state(model, 1..model.layers.len() + 1).len();
-        let pages = layers * self.tokens().div_ceil(PAGE_TOKENS);
-        pages as u64 * StateLayout::new(model).page_cells() * size_of::<i16>() as u64
+        let cells = (0..model.layers.len()).map(|layer| state_cells(model, layer, self.tokens()));
+        cells.sum::<u64>() * size_of::<i16>() as u64
     }
 
     fn estimate(self, model: &Registered, caches: Caches) -> Result<StepEstimate, VerifyError> {

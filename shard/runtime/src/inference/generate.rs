@@ -175,17 +175,29 @@ pub fn require_one_proof<'a>(
     model: &ModelFolder,
     prompts: impl IntoIterator<Item = &'a Prompt>,
 ) -> Result<(), RequestError> {
+    let descriptor = &model.registered.descriptor;
+    let max_rows = model.registered.max_tokens();
     let mut rows = 0;
     let mut tokens = 0;
+    let mut sequences = 0;
     for prompt in prompts {
+        if descriptor.is_hybrid() && prompt.rows() > max_rows {
+            require_one_chain(descriptor, prompt)?;
+            let rows = prompt.rows();
+            return Err(RequestError::NeedsLinks { rows, max_rows });
+        }
         rows += prompt.rows();
         tokens += prompt.max_tokens;
+        sequences += 1;
     }
-    let max_rows = model.registered.max_tokens();
+    let max = descriptor.max_sequences();
+    if sequences > max {
+        return Err(RequestError::TooManySequences { sequences, max });
+    }
     if rows > max_rows {
         return Err(RequestError::TooManyRows { rows, max_rows });
     }
-    let max = model.registered.descriptor.max_tokens();
+    let max = descriptor.max_tokens();
     if tokens > max {
         return Err(RequestError::TooManyGenerated { tokens, max });
     }

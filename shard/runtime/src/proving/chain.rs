@@ -69,7 +69,7 @@ pub struct Chain<'a> {
 }
 
 impl<'a> Chain<'a> {
-    /// Cuts an answer. The first link starts after the longest prefix that `parent` shares with the prompt,
+    /// Cuts an answer. The first link starts after the longest prefix of the prompt that `parent` can pass on,
     /// which may be empty.
     ///
     /// # Errors
@@ -81,7 +81,7 @@ impl<'a> Chain<'a> {
         parent: Option<&'a Checkpoint>,
         limits: LinkLimits,
     ) -> Result<Self, RequestError> {
-        let inherited = parent.map_or(0, |parent| answer.inheritable(parent.ids()));
+        let inherited = parent.map_or(0, |parent| parent.inheritable(answer.prompt()));
         let link_model = LinkModel::new(&model.into()).map_err(not_continuable)?;
         let links = plan_links(link_model, answer, inherited, limits);
         if links.len() > MAX_LINKS {
@@ -177,7 +177,7 @@ impl<'a> Chain<'a> {
             append(&mut whole, link);
             // Verifying rejects a link without a header, and gives the reason.
             let Ok(header) = header else { break };
-            parent = Some(header.claimed_checkpoint());
+            parent = Some(header.claimed_checkpoint(self.model.descriptor.is_hybrid()));
         }
         Ok(whole)
     }

@@ -128,11 +128,15 @@ impl ChainJob {
         let lists = measured.lists.first().cloned().unwrap_or_default();
         let answer =
             Answer::new(prompt, completion, sequence.sampling, lists).ok_or(InferError::Empty)?;
-        let why_not_inherited = match parent.map(|parent| answer.inheritable(parent.ids())) {
+        let why_not_inherited = match parent.map(|parent| parent.inheritable(prompt)) {
             None => Some("this is a first step"),
             Some(0) if prompt.len() == 1 => {
                 Some("the prompt has one token, which is always proved")
             }
+            Some(0) if model.registered.descriptor.is_hybrid() => Some(
+                "a hybrid model continues only from two multiples of 64 tokens, near the ends of \
+                 the earlier prompt and answer, and this prompt can use neither",
+            ),
             Some(0) => Some("the prompt and the earlier text differ in their first token"),
             Some(_) => None,
         };

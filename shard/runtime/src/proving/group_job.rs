@@ -3,7 +3,7 @@
 //!
 //! | Blob | A link's |
 //! |---|---|
-//! | specification | `OBKL` and u32 1; u32 answer's start; u32 inherited rows; if there are any, the parent's ids and roots, each with a u32 count, and a byte 1 if the job restores its states, or else 0; then the specification of the own rows |
+//! | specification | `OBKL` and u32 1; u32 answer's start; u32 inherited rows; if there are any, the parent's ids and roots, each with a u32 count, and a byte 1 if the job restores its states, or else 0; then the specification of the own rows. With a hybrid's parent, the format is 2, and its u32 prompt slot follows its roots |
 //! | forward | if the job restores states, it starts with the hidden state of all of the parent's rows |
 //! | commit | starts with the root of the group's state |
 //! | challenge | starts with those roots of all groups |
@@ -29,6 +29,8 @@ use std::ops::Range;
 const LINK_MAGIC: [u8; 4] = *b"OBKL";
 /// The number of the format of a link's specification.
 const LINK_FORMAT: u32 = 1;
+/// The same if the parent has a prompt slot.
+const SLOT_FORMAT: u32 = 2;
 const LINK_MODE: u8 = Mode::Aggregated as u8;
 
 /// The specification of a job with layer groups.
@@ -106,7 +108,9 @@ impl GroupJobSpec {
         parent: Option<&Checkpoint>,
     ) -> Self {
         // A checkpoint's security level is the verifier's concern, and would give a job several encodings.
-        let claimed = |it: &Checkpoint| Checkpoint::claimed(model, it.ids(), it.state_roots());
+        let claimed = |it: &Checkpoint| {
+            Checkpoint::claimed(model, it.ids(), it.state_roots(), it.prompt_slot())
+        };
         let parent = parent.filter(|_| rows.start > 0).map(claimed);
         let (input, prefix) = answer.link(rows);
         let own = JobSpec {
@@ -142,7 +146,9 @@ impl GroupJobSpec {
             return self.own.encode();
         };
         let word = |value: usize| (value as u32).to_le_bytes();
-        let mut out = [LINK_MAGIC, LINK_FORMAT.to_le_bytes()].concat();
+        let prompt_slot = self.parent().and_then(Checkpoint::prompt_slot);
+        let format = prompt_slot.map_or(LINK_FORMAT, |_| SLOT_FORMAT);
+        let mut out = [LINK_MAGIC, format.to_le_bytes()].concat();
         out.extend(word(link.prefix.answer_start()));
         out.extend(word(link.prefix.ids().len()));
         if let Some(parent) = &link.parent {
@@ -150,6 +156,7 @@ impl GroupJobSpec {
             out.extend(parent.ids().iter().flat_map(|id| id.to_le_bytes()));
             out.extend(word(parent.state_roots().len()));
             out.extend(parent.state_roots().as_flattened());
+            out.extend(prompt_slot.into_iter().flat_map(word));
             out.push(link.restores.into());
         }
         out.extend(self.own.encode());
@@ -170,10 +177,11 @@ impl GroupJobSpec {
             cause: cause.to_owned(),
         };
         let mut reader = Reader::new(data);
-        if reader.u32().map_err(decode_error(what))? != LINK_FORMAT {
+        let format = reader.u32().map_err(decode_error(what))?;
+        if ![LINK_FORMAT, SLOT_FORMAT].contains(&format) {
             return Err(invalid("this release does not know its format of links"));
         }
-        let fields = LinkFields::read(&mut reader).map_err(decode_error(what))?;
+        let fields = LinkFields::read(&mut reader, format).map_err(decode_error(what))?;
         let own = JobSpec::decode(reader.rest())?;
         if own.mode != LINK_MODE || own.permit.is_some() {
             return Err(invalid("a link has the default mode, and public weights"));
@@ -184,10 +192,14 @@ impl GroupJobSpec {
         if fields.restores > 1 {
             return Err(invalid("a flag is neither 0 nor 1"));
         }
-        let parent = || Checkpoint::claimed(own.model, &fields.parent_ids, &fields.parent_roots);
+        let (ids, roots) = (&fields.parent_ids, &fields.parent_roots);
+        let parent = Checkpoint::claimed(own.model, ids, roots, fields.prompt_slot);
+        if fields.prompt_slot.is_some() != (format == SLOT_FORMAT) || !parent.has_valid_slots() {
+            return Err(invalid("the prompt slot is not in the parent's text"));
+        }
         let link = LinkSpec {
             prefix: Prefix::new(inherited.to_vec(), fields.answer_start),
-            parent: (fields.inherited > 0).then(parent),
+            parent: (fields.inherited > 0).then_some(parent),
             restores: fields.restores == 1,
         };
         Ok(Self {
@@ -221,15 +233,17 @@ impl GroupJobSpec {
     #[must_use]
     pub fn history(&self) -> Option<History> {
         let restores = self.link.as_ref()?.restores;
-        Some(History::new(self.parent().filter(|_| restores)?.ids()))
+        let parent = self.parent().filter(|_| restores)?;
+        Some(History::new(parent.ids(), parent.prompt_slot()))
     }
 
     /// Returns the states that a link reads and leaves. An honest state depends only on the model and the
-    /// ids of its rows, so these name it.
+    /// ids of its rows, so these name it. Two states of a hybrid may share a name, if only their prompt slots
+    /// differ. A node then misses the root that it needs, and the job is repeated to restore it.
     #[must_use]
     pub fn link_states(&self) -> Option<LinkStates> {
         let link = self.link.as_ref()?;
-        let name = |ids: &[u32]| *Checkpoint::claimed(self.own.model, ids, &[]).id();
+        let name = |ids: &[u32]| *Checkpoint::claimed(self.own.model, ids, &[], None).id();
         let mut own_rows = self.text(&self.own.input()).ids();
         own_rows.pop();
         Some(LinkStates {
@@ -366,11 +380,12 @@ struct LinkFields {
     inherited: usize,
     parent_ids: Vec<u32>,
     parent_roots: Vec<Digest>,
+    prompt_slot: Option<usize>,
     restores: u8,
 }
 
 impl LinkFields {
-    fn read(reader: &mut Reader<'_>) -> Result<Self, BytesError> {
+    fn read(reader: &mut Reader<'_>, format: u32) -> Result<Self, BytesError> {
         let mut fields = Self {
             answer_start: reader.u32()?,
             inherited: reader.count(MAX_CONTINUED_TOKENS)?,
@@ -381,6 +396,9 @@ impl LinkFields {
             fields.parent_ids = reader.many(count, Reader::u32)?;
             let count = reader.count(MAX_SEGMENTS)?;
             fields.parent_roots = reader.many(count, Reader::digest)?;
+            if format == SLOT_FORMAT {
+                fields.prompt_slot = Some(reader.count(MAX_CONTINUED_TOKENS)?);
+            }
             fields.restores = reader.u8()?;
         }
         Ok(fields)
@@ -396,7 +414,7 @@ mod tests {
 
     fn step() -> GroupJobSpec {
         let answer = Answer::new(&[5, 6, 7], &[8], None, SequenceLists::default()).unwrap();
-        let parent = Checkpoint::claimed(MODEL, &[5, 6, 9], &[[1; 32], [0; 32]]);
+        let parent = Checkpoint::claimed(MODEL, &[5, 6, 9], &[[1; 32], [0; 32]], None);
         GroupJobSpec::of_link(MODEL, &answer, 2..3, Some(&parent))
     }
 
@@ -413,11 +431,38 @@ mod tests {
         assert_eq!(step().restoring().encode(), golden);
     }
 
+    fn hybrid_step() -> GroupJobSpec {
+        let answer = Answer::new(&[5; 73], &[8], None, SequenceLists::default()).unwrap();
+        let parent = Checkpoint::claimed(MODEL, &[5; 72], &[[1; 32]], Some(64));
+        GroupJobSpec::of_link(MODEL, &answer, 64..73, Some(&parent))
+    }
+
+    #[test]
+    fn a_hybrids_specification_has_these_bytes() {
+        let golden = [
+            "4f424b4c 02000000 49000000 40000000",
+            &format!("48000000 {}", "05000000".repeat(72)),
+            &format!("01000000 {} 40000000 00", "01".repeat(32)),
+        ];
+        let golden = hex::decode(golden.concat().replace(' ', "")).unwrap();
+        let job = hybrid_step();
+        assert_eq!(job.encode(), [golden, job.own.encode()].concat());
+    }
+
     #[test]
     fn every_specification_that_decodes_has_one_encoding() {
         let answer = Answer::new(&[5, 6, 7], &[8], None, SequenceLists::default()).unwrap();
         let first = GroupJobSpec::of_link(MODEL, &answer, 0..2, None).restoring();
-        for job in [step(), step().restoring(), first, step().own.into()] {
+        let mut without_parent = first.encode();
+        without_parent[4] = SLOT_FORMAT as u8;
+        assert!(GroupJobSpec::decode(&without_parent).is_err());
+        for job in [
+            step(),
+            step().restoring(),
+            hybrid_step(),
+            first,
+            step().own.into(),
+        ] {
             let bytes = job.encode();
             assert_eq!(GroupJobSpec::decode(&bytes).as_ref(), Ok(&job));
             assert!(GroupJobSpec::decode(&[&bytes[..], &[0]].concat()).is_err());
@@ -436,7 +481,7 @@ mod tests {
     #[test]
     fn a_link_leaves_the_states_that_the_next_one_reads() {
         let answer = Answer::new(&[5, 6, 7, 8], &[9], None, SequenceLists::default()).unwrap();
-        let parent = Checkpoint::claimed(MODEL, &[5, 6, 7], &[[2; 32]]);
+        let parent = Checkpoint::claimed(MODEL, &[5, 6, 7], &[[2; 32]], None);
         let next = GroupJobSpec::of_link(MODEL, &answer, 3..4, Some(&parent));
         let [step, next] = [step(), next].map(|job| job.link_states().unwrap());
         assert_eq!(next.required(), Some(step.own));

@@ -38,8 +38,12 @@ pub fn read(proof: &[u8]) -> Result<Vec<ClaimedLink>, VerifyError> {
     while links.len() < MAX_LINKS {
         let mut reader = Reader::new(rest);
         let header = LinkHeader::read(&mut reader)?;
-        let expected = links.last().map(|it| *it.header.claimed_checkpoint().id());
-        if expected.is_some() && header.parent != expected {
+        let is_parent = |link: &ClaimedLink| {
+            let ids =
+                [false, true].map(|is_hybrid| *link.header.claimed_checkpoint(is_hybrid).id());
+            header.parent.is_some_and(|id| ids.contains(&id))
+        };
+        if !links.last().is_none_or(is_parent) {
             return malformed("a link does not continue the link before it");
         }
         let ([sequence], [_, _, ..]) = (&header.header.sequences[..], &header.header.ids[..])

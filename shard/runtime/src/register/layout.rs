@@ -205,6 +205,10 @@ impl LayoutRequest {
         self.set_row_log(&mut descriptor, chosen_row_log)?;
         let is_continuable =
             matches!(commitments, Commitments::Groups(_)) && self.suite != Poseidon252::ID;
+        // A hybrid's longer texts need continued proofs, and the contract for whole proofs lacks its tables.
+        if descriptor.is_hybrid() && !is_continuable {
+            return Err(RegistrationError::UnsupportedHybridLayout.into());
+        }
         if attention == Attention::Fine && !is_continuable {
             return Err(RegistrationError::UnsupportedAttention.into());
         }

@@ -191,6 +191,11 @@ pub fn register_with_encoder(
     if for_contract && read_config(source).is_ok_and(|config| config.is_classifier()) {
         return Err(RegistrationError::ClassifierInContract.into());
     }
+    let is_hybrid = |config| matches!(config, ModelConfig::Decoder(it) if it.is_hybrid());
+    let has_groups = trees == Trees::Groups && options.groups != Some(1);
+    if (for_contract || !has_groups) && read_config(source).is_ok_and(is_hybrid) {
+        return Err(RegistrationError::UnsupportedHybridLayout.into());
+    }
     let commit_options = CommitOptions::of(options);
     // Slices count as layers, so with `slice_weights` only the quantiser knows their number.
     if options.groups.is_some() && options.slice_weights.is_none() && !is_integer_model {

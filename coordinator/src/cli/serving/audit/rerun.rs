@@ -324,6 +324,7 @@ impl<'a> ModelAnswers<'a> {
         };
         let mut outcome = Ok(());
         let is_encoder = !self.model.registered.descriptor.generates();
+        let max_sequences = self.model.registered.descriptor.max_sequences();
         while outcome.is_ok() && !self.pending.is_empty() {
             let mut rows = 0;
             let mut batch_lists = Vec::new();
@@ -338,7 +339,8 @@ impl<'a> ModelAnswers<'a> {
                     && !is_encoder
                     && lists::encode(&batch_lists).len() <= MAX_MASK_VALUES
             };
-            let batch_len = self.pending.iter().take_while(fits_in_proof).count().max(1);
+            let candidates = self.pending.iter().take(max_sequences);
+            let batch_len = candidates.take_while(fits_in_proof).count().max(1);
             let group: Vec<IndexedAnswer> = self.pending.drain(..batch_len).collect();
             let sequences = if is_encoder {
                 Vec::new()

@@ -59,7 +59,14 @@ pub fn converse(run: &mut Run<'_>, model: &ModelFolder) -> Result<Vec<Answer>, F
             ))
         });
     }
+    let max_answers = model.registered.descriptor.max_sequences();
     loop {
+        if history.len() >= max_answers {
+            run.reporter.note(&format!(
+                "one proof of this model holds {max_answers} answers: the conversation ends here"
+            ));
+            break;
+        }
         let waiting_for_input = heartbeat::pause();
         if is_interactive {
             let _ = write!(std::io::stderr(), "> ");

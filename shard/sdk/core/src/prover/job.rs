@@ -98,7 +98,7 @@ impl Prover {
             }
         }
         if options.is_continued() {
-            chain_job::check(&model.folder, options.parent.as_ref().map(|it| &it.0))?;
+            chain_job::check(&model.folder, options.parent_checkpoint(model))?;
             let conflicts = [
                 (options.hide.is_some(), Conflict::HiddenText),
                 (self.gpu_only, Conflict::GpuOnly),
@@ -139,7 +139,7 @@ impl Prover {
         let measured = late.as_ref().unwrap_or(&inference.measured);
         let folder = &model.folder;
         let pending = if options.is_continued() {
-            let parent = options.parent.as_ref().map(|it| &it.0);
+            let parent = options.parent_checkpoint(model);
             let job = ChainJob::new(folder, measured, parent, options.link_tokens)?;
             Pending::Continued(Box::new(job))
         } else {

@@ -3,6 +3,7 @@
 use crate::error::RequestError;
 use crate::{Checkpoint, Error};
 use obelysk_gates::compressed::skip_to_header;
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::continued::is_continued;
 use obelysk_protocol::verifier::proof::Header;
@@ -24,7 +25,11 @@ use obelysk_runtime::proving::links;
 /// # Ok::<(), obelysk_sdk::Error>(())
 /// ```
 #[derive(Clone, Debug)]
-pub struct Parent(pub(super) Checkpoint);
+pub struct Parent {
+    checkpoint: Checkpoint,
+    /// A proof does not say whether its model is a hybrid. If so, this is its checkpoint.
+    of_hybrid: Option<Checkpoint>,
+}
 
 impl Parent {
     /// Reads the bytes of a continued proof, or of a checkpoint's file.
@@ -33,19 +38,23 @@ impl Parent {
     /// [`RequestError::NotContinuable`] if they are neither, or are damaged.
     pub fn read(bytes: impl AsRef<[u8]>) -> Result<Self, Error> {
         let bytes = bytes.as_ref();
-        let checkpoint = if is_continued(bytes) {
-            let claimed =
-                |links: Vec<links::ClaimedLink>| links[links.len() - 1].header.claimed_checkpoint();
-            links::read(bytes).map(claimed)
+        let parent = if is_continued(bytes) {
+            links::read(bytes).map(|links| {
+                let last = &links[links.len() - 1].header;
+                Self {
+                    checkpoint: last.claimed_checkpoint(false),
+                    of_hybrid: Some(last.claimed_checkpoint(true)),
+                }
+            })
         } else if Header::read(&mut Reader::new(skip_to_header(bytes))).is_ok() {
             return Err(refusal(
                 "the earlier proof commits to no keys and values, so it cannot be continued: use \
                  --continuable, which proves the whole text once, and continue that proof",
             ));
         } else {
-            Checkpoint::read(bytes)
+            Checkpoint::read(bytes).map(|checkpoint| Self::from(&checkpoint))
         };
-        checkpoint.map(Self).map_err(|error| {
+        parent.map_err(|error| {
             refusal(&format!(
                 "only an intact continued proof or checkpoint can be continued ({error}): give \
                  one, or start again with --continuable"
@@ -56,7 +65,12 @@ impl Parent {
     /// Returns the token ids that a proof can inherit: all of the earlier text's but the last.
     #[must_use]
     pub fn ids(&self) -> &[u32] {
-        self.0.ids()
+        self.checkpoint.ids()
+    }
+
+    pub(super) fn checkpoint(&self, model: &Descriptor) -> &Checkpoint {
+        let of_hybrid = self.of_hybrid.as_ref().filter(|_| model.is_hybrid());
+        of_hybrid.unwrap_or(&self.checkpoint)
     }
 }
 
@@ -66,6 +80,9 @@ fn refusal(reason: &str) -> Error {
 
 impl From<&Checkpoint> for Parent {
     fn from(checkpoint: &Checkpoint) -> Self {
-        Self(checkpoint.clone())
+        Self {
+            checkpoint: checkpoint.clone(),
+            of_hybrid: None,
+        }
     }
 }

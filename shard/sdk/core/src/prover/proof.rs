@@ -140,6 +140,11 @@ impl ProveOptions {
     pub(crate) const fn is_continued(&self) -> bool {
         self.continuable || self.parent.is_some()
     }
+
+    pub(super) fn parent_checkpoint(&self, model: &Model) -> Option<&Checkpoint> {
+        let descriptor = &model.folder.registered.descriptor;
+        Some(self.parent.as_ref()?.checkpoint(descriptor))
+    }
 }
 
 /// A proof that has passed verification.
