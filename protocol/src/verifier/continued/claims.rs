@@ -251,6 +251,21 @@ const fn count_error(found: usize, expected: usize) -> VerifyError {
     }
 }
 
+/// Refuses a state whose claim would be too large, before anything is allocated for it.
+fn check_size(model: &Int16Model, rows: usize) -> Result<(), VerifyError> {
+    // The claim has a coefficient for each tile. A hybrid's smallest tail sets the tile of all its
+    // layers, so a registration could otherwise make a few rows cost gigabytes.
+    let row_tiles_log = usize::from(model.row_log) - state_tile_log(model);
+    let reason = if rows > MAX_ROWS {
+        "the model's rows are too short for a state of this length"
+    } else if model.is_hybrid() && rows > MAX_ROWS >> row_tiles_log {
+        "the model's delta rule is too narrow for a state of this length"
+    } else {
+        return Ok(());
+    };
+    Err(VerifyError::Input(reason.to_owned()))
+}
+
 /// Batches the claims that the layers' blocks in one state have their columns' values at `r`.
 fn batch<M: Machine>(
     transcript: &mut Transcript<M>,
@@ -260,10 +275,7 @@ fn batch<M: Machine>(
     layers: &[LayerBlocks],
 ) -> Result<OracleClaimOn<M>, VerifyError> {
     let rows = oracle.shape().rows;
-    if rows > MAX_ROWS {
-        let reason = "the model's rows are too short for a state of this length";
-        return Err(VerifyError::Input(reason.to_owned()));
-    }
+    check_size(model, rows)?;
     let layers = layers.iter().map(|layer| match oracle.tree {
         StateTree::Own => &layer.own,
         StateTree::Parent => &layer.parent,
@@ -302,4 +314,22 @@ fn batch<M: Machine>(
             value,
         },
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::verifier::registered::Registered;
+
+    #[test]
+    fn a_hybrids_state_has_a_bounded_number_of_tiles() {
+        let bytes = include_bytes!("../../../../tests/golden/hybrid-links-1/registered.obr");
+        let registered = Registered::read(bytes).unwrap();
+        let mut model = registered.descriptor.int16().unwrap().clone();
+        model.row_log = 20;
+        let most_rows = MAX_ROWS >> (20 - state_tile_log(&model));
+        assert!(most_rows < MAX_ROWS);
+        assert!(check_size(&model, most_rows).is_ok());
+        assert!(check_size(&model, most_rows + 1).is_err());
+    }
 }

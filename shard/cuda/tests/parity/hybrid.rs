@@ -68,7 +68,7 @@ fn proof_that_is_split_over_devices_matches_the_cpu() {
 fn link_matches_the_cpu() {
     let Some(host) = host() else { return };
     let job = job(1, &[(74, 2)]);
-    let links = std::slice::from_ref(&(0..75));
+    let links = &[0..64, 64..75];
     assert!(
         prove_links(&CudaBackend::new(host), &job, links)
             == prove_links(&Simd::default(), &job, links)

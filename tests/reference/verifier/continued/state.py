@@ -53,6 +53,7 @@ def batch_columns(
     values = [column_values[column.index] for layer in oracle.layers for column in layer.columns]
     gamma = transcript.draw_point("state.gamma", lg(len(values)))
     e = min(model.row_log, PAGE_LOG + model.k_blocks.log, *(rule.tail_variables for rule in model.delta_rules))
+    require(not model.is_hybrid or oracle.rows << (model.row_log - e) <= 2**22, "a hybrid's state has too many tiles")
     weights = iter(eq_table(gamma))
     tiles: list[Felt] = []
     for layer, rows in zip(oracle.layers, oracle.rows_by_layer, strict=True):
