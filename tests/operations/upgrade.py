@@ -50,12 +50,21 @@ def upgrade(options: Namespace) -> None:
 
     leader = cluster.leader()
     first, second, last = sorted(cluster.coordinators, key=lambda machine: machine is leader)
+    # Release 0.2.0 does not replicate the owners of jobs.
+    has_durable_owners = run("previous -V").split()[1] != "0.2.0"
+    held = team.submit(prove_arguments(next(numbers))) if has_durable_owners else None
+    if held:
+        team.wait(held)
+        load.finished.append("proofs")
     replace(first)
     # An election can put an upgraded coordinator in charge at any time. It must write nothing that stops the others.
     lead(first)
-    # The owner of a detached job would be lost with this leader.
-    refusal = run(team.command(f"{prove_arguments(next(numbers))} --detach") + " 2>&1 || true")
-    assert "without --detach" in refusal, refusal
+    if has_durable_owners:
+        prove_detached()
+    else:
+        # The owner of a detached job would be lost with this leader.
+        refusal = run(team.command(f"{prove_arguments(next(numbers))} --detach") + " 2>&1 || true")
+        assert "without --detach" in refusal, refusal
     lead(last)
     replace(second)
     lead(second)
@@ -78,5 +87,8 @@ def upgrade(options: Namespace) -> None:
         replace(node)
     cluster.program = "obelysk"
     work("the clients are upgraded")
+    if held:
+        # This proof was made before the upgrade, and has waited for its owner since.
+        team.fetch(held, "team.obk")
     load.finish()
     assert {node["id"] for node in obelysk("node list")} == identities

@@ -196,3 +196,26 @@ fn a_poor_report_names_the_finer_options_and_one_option_keeps_the_best() {
             .all(|it| !it.file_name().to_string_lossy().contains("unfinished"))
     );
 }
+
+#[test]
+fn a_new_family_gets_fine_attention_and_calibrates_on_chats() {
+    let home = TestHome::empty();
+    std::fs::create_dir(home.path("float")).unwrap();
+    let options = Options {
+        layers: 2,
+        ..Options::for_family(Family::Qwen3)
+    };
+    tiny::write_hybrid(&home.path("float"), 1, &options).unwrap();
+    home.write_short_texts("float");
+    let registered = |name: &str, flags: &[&str]| {
+        let flags = [flags, &["--accept-low-fidelity"]].concat();
+        model_id(&register(&home, name, &flags).expect(0))
+    };
+    assert_eq!(
+        registered("default", &[]),
+        registered("explicit", &["--attention", "fine", "--try-finer"])
+    );
+    let manifest = home.read("home/models/default/manifest.json");
+    let manifest: Value = serde_json::from_slice(&manifest).unwrap();
+    assert_eq!(manifest["quantisation"]["calibration_chats"], 4);
+}
