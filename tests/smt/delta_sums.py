@@ -42,7 +42,7 @@ def check_bounds(circuit: Circuit) -> None:
     require(one == 2**14 and strength <= MAX_STRENGTH, "a decay or a strength is too large")
 
     def rounded(value: float, bits: int) -> int:
-        return math.floor(value / 2**bits + 1 / 2)
+        return math.floor(value / (1 << bits) + 1 / 2)
 
     def faded_length(factor: int) -> float:
         return factor * NORM_LENGTH / 2**15 + math.sqrt(WIDEST_HEAD) / 2

@@ -232,6 +232,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
     (
         &["bench layer"],
         &[
+            ("Hybrid models", "hybrid delta-heads"),
             ("Simulated GPU", "device gpu-gib split"),
             ("Comparison with another binary", "peer runs"),
         ],
