@@ -24,9 +24,19 @@ const MIN_SIZE: BenchmarkSize = BenchmarkSize {
     rounds: 1,
     runs: 1,
 };
-/// The rounds of the hash benchmarks that tell a GPU from an emulator. A GPU needs a few
-/// milliseconds for the last one, and an emulator about a second.
-const PROBE_ROUNDS: [u32; 5] = [1, 4, 16, 64, 256];
+/// The blocks and rounds of the hash benchmarks that tell a GPU from an emulator. A GPU runs these
+/// blocks side by side, so it needs a few milliseconds for the last one. The fastest emulator needs
+/// about a second.
+const PROBES: [(u32, u32); 8] = [
+    (1, 1),
+    (1, 4),
+    (1, 16),
+    (1, 64),
+    (1, 256),
+    (4, 256),
+    (16, 256),
+    (64, 256),
+];
 /// A device is taken for an emulator if a probe takes longer than this by the host's clock, in each
 /// of [`PROBE_ATTEMPTS`] attempts. A busy host may delay some of them.
 const MAX_PROBE_TIME: Duration = Duration::from_millis(30);
@@ -137,13 +147,18 @@ impl<D: Device> CudaBackend<D> {
 
     /// Returns whether the device is so slow that the full workload would take hours.
     fn is_emulated(&self) -> bool {
-        let is_slow = |rounds| {
+        let is_slow = |(blocks, rounds)| {
+            let size = BenchmarkSize {
+                blocks,
+                rounds,
+                ..MIN_SIZE
+            };
             let started = Instant::now();
-            self.measure_rate(&HASH, BenchmarkSize { rounds, ..MIN_SIZE }, 0);
+            self.measure_rate(&HASH, size, 0);
             started.elapsed() > MAX_PROBE_TIME
         };
-        let is_always_slow = |rounds| (0..PROBE_ATTEMPTS).all(|_| is_slow(rounds));
-        PROBE_ROUNDS.into_iter().any(is_always_slow)
+        let is_always_slow = |probe| (0..PROBE_ATTEMPTS).all(|_| is_slow(probe));
+        PROBES.into_iter().any(is_always_slow)
     }
 
     fn copy_rate(&self, size: BenchmarkSize, seed: u64) -> f64 {
