@@ -177,12 +177,20 @@ fn a_prover_who_writes_a_suppressed_token_is_rejected() {
 #[test]
 fn a_suppressed_token_is_no_candidate_has_no_gap_and_cannot_fill_a_mask() {
     let model = &CASE.toy.model;
-    let (_, mut lists) = answer(biased(None), &[TokenMask::free()]);
-    lists.bounded.as_mut().unwrap().candidates[0] = vec![Candidate::new(17, -LOGIT_TOP as i32)];
-    let mut statement = false_statement(None, lists);
-    statement.ids[PROMPT.len()] = 5;
+    let top_k = biased(SAMPLING).with_option(DecodingOption::TopK, 3.0);
+    let (given, mut lists) = answer(top_k.unwrap(), &[TokenMask::free()]);
+    let token = given.ids()[PROMPT.len()];
+    let candidates = &mut lists.bounded.as_mut().unwrap().candidates[0];
+    let other = candidates.iter_mut().find(|it| it.id != token).unwrap();
+    *other = Candidate::new(17, -LOGIT_TOP as i32);
+    candidates.sort_by_key(|candidate| candidate.id);
+    let mut statement = false_statement(SAMPLING, lists);
+    statement.ids[PROMPT.len()] = token;
     let refusal = lists::check(int16_of(model), &statement).unwrap_err();
-    assert!(refusal.to_string().contains("not an allowed token"));
+    assert!(
+        refusal.to_string().contains("not an allowed token"),
+        "{refusal}"
+    );
 
     // Neither a mask nor a list of gaps admits the token to an answer.
     let served = GivenCompletion::new(PROMPT.to_vec(), vec![5]);

@@ -250,7 +250,9 @@ fn logits_match_the_cpu_with_a_cap_and_with_public_and_hidden_biases() {
         let given = listed_answer(&model);
         let expected = score(&model, &model.weights, None, &given);
         let listed = expected.bounded.as_ref().unwrap().candidates[0].len();
-        assert_eq!(listed as u32, MAX_TOP_K.min(toy::int16_of(&model).vocab));
+        let descriptor = toy::int16_of(&model);
+        let allowed = descriptor.vocab as usize - descriptor.suppressed_tokens().len();
+        assert_eq!(listed, allowed.min(MAX_TOP_K as usize));
         for generator in [whole_model(&one, &model), whole_in_slices(several, &model)] {
             let weights = CountedWeights::new(&model);
             let offload = Offload::required(generator);
