@@ -161,6 +161,7 @@ class Verdicts(unittest.TestCase):
                 with self.subTest(model_id, error=error):
                     self.assertRaisesRegex(error, "64 hexadecimal", obelysk.verify, proof, registration, model_id=model_id)
                     self.assertRaisesRegex(error, "64 hexadecimal", obelysk.verify_response, {}, {}, model_id)
+                    self.assertRaisesRegex(error, "64 hexadecimal", obelysk.Recorder, model_id, verify_each=True)
                     self.assertRaisesRegex(error, "64 hexadecimal", obelysk.verify_receipt, {}, {}, "0" * 64, model_id=model_id)
 
     def test_a_known_name_stands_for_its_ids(self) -> None:

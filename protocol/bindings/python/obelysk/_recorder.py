@@ -19,6 +19,7 @@ from ._library import NeedsCheckpoint, Rejected
 from ._response import VerifiedResponse, verify_response
 from ._routes import api_key_of, api_of, asks_model, base_url_of
 from ._sender import Sender
+from ._verifier import checked_model_id
 
 _Client = TypeVar("_Client")
 _SENT_AT = "obelysk_sent_at"
@@ -144,7 +145,8 @@ class Recorder:
         Otherwise the request fails with the verifier's error, and after a rejection so do all later ones.
         """
         inspect.signature(verify_response).bind(b"", b"", model_id, sent_at=0, raw=True, api="", strict=strict, **options)
-        self._model_id = model_id
+        # Otherwise the first answer would be paid for, and then be lost.
+        self._model_id = checked_model_id(model_id) if verify_each else model_id
         self._server = options.pop("server", None)
         self._api_key = options.pop("api_key", None)
         checkpoints = CheckpointStore(options.pop("checkpoints", ()))

@@ -312,7 +312,10 @@ def checked_model_id(value: object) -> str:
         re.fullmatch(r"[0-9a-fA-F]{64}", value) or any(model.preset == value for model in known_models())
     ):
         return value
-    raise _InvalidModelId(f"model_id must be 64 hexadecimal digits, or the name of a known model such as smollm2, not {value!r}")
+    raise _InvalidModelId(
+        f"model_id must be 64 hexadecimal digits, or the name of a known model such as smollm2, not {value!r}; "
+        "`obelysk model list` shows both"
+    )
 
 
 def _word(name: str, value: object) -> str:
