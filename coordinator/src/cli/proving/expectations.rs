@@ -151,7 +151,7 @@ pub fn explain_rejection(rejection: Rejection) -> anyhow::Error {
              your request with --prompt-from and --response"
         ),
         Rejection::Proof(verifier::Rejection::NeedsCheckpoint(id)) => anyhow::anyhow!(
-            "the proof continues checkpoint {}, so it cannot be verified alone: name the proofs \
+            "the proof continues checkpoint {}, which was not given: name the proofs \
              that it continues before it, oldest first, or give --checkpoint with the file that \
              --save-checkpoint stored when you verified them",
             hex::encode(id)
