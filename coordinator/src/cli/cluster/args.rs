@@ -404,7 +404,7 @@ fn parse_uses(text: &str) -> Result<u32, String> {
 
 /// Parses a duration such as `90s`, `10m`, `1h` or `2d` into seconds.
 pub fn parse_seconds(text: &str) -> Result<u64, String> {
-    let invalid_duration = || "give a number with s, m, h or d, for example 1h".to_owned();
+    let invalid_duration = || "give a number above 0 with s, m, h or d, for example 1h".to_owned();
     let unit_seconds = match text.chars().last().ok_or_else(invalid_duration)? {
         's' => 1,
         'm' => 60,

@@ -53,7 +53,7 @@ pub fn run(out: &Out, home: &Home, args: &AutoscaleArgs) -> Result<(), Failure> 
             () = obelysk_node::worker::stop_signal() => {}
         }
     });
-    out.note("the machines keep running; to release them, run this command with --min 0 --max 0");
+    out.note("machines that were not stopped keep running; --min 0 --max 0 releases them");
     Ok(())
 }
 
