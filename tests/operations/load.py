@@ -6,12 +6,18 @@ import threading
 from argparse import Namespace
 from collections import Counter, defaultdict
 from collections.abc import Callable
+from typing import Any
 
 import checkpoint
 from cluster import JOB_TIMEOUT_S, OPERATOR, Cluster
 from shell import obelysk, run, wait_until
 
 ANSWER_TOKENS = 50
+
+
+def proof_jobs() -> list[Any]:
+    """Lists the jobs without registrations, which run again under one id when they are repeated."""
+    return [job for job in obelysk("job list --all") if job["kind"] == "prove"]
 
 
 class Load:
@@ -76,7 +82,7 @@ class Load:
 
     def record_jobs(self) -> None:
         """Reads the coordinators' records, which must happen before they drop old jobs."""
-        for job in wait_until("jobs are listed", lambda: obelysk("job list --all")):
+        for job in wait_until("jobs are listed", proof_jobs):
             if job["state"] in ("done", "failed") or self.outcomes[job["id"]]:
                 self.outcomes[job["id"]].add(f"{job['state']} {job['proof']}")
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from client import Client
 from cluster import JOB_TIMEOUT_S, PROMPT_TOKENS, Cluster, compare_with_one_process, prove_arguments
-from load import Load
-from shell import Process, log, obelysk, run, start, wait_until
+from load import Load, proof_jobs
+from shell import Process, log, run, start, wait_until
 
 LIMITS = {"red": "", "green": "--weight 3", "blue": "--max-priority 2 --max-jobs 16"}
 TOKENS = 4
@@ -86,7 +86,7 @@ class TeamLoad(Load):
         listed = {job["id"] for job in team.jobs()}
         assert {self.owners[job] for job in listed} == {team}
         # The administrator also sees older jobs of which only the log is left. Those have no owner.
-        return listed == {job["id"] for job in obelysk("job list --all") if job["owner"] and self.owners[job["id"]] is team}
+        return listed == {job["id"] for job in proof_jobs() if job["owner"] and self.owners[job["id"]] is team}
 
     def finish(self) -> None:
         """Each team must see its own jobs and no others, and be billed for each of them once."""
