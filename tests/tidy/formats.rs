@@ -67,7 +67,7 @@ const DISPATCH_POINTS: &[(&str, usize)] = &[
     ("coordinator/endpoint/src/token_limit.rs", 1),
     ("shard/runtime/src/register/attention.rs", 1),
     ("shard/runtime/src/register/options.rs", 1),
-    // So does a hybrid.
+    // A hybrid needs layer groups too, and is refused earlier formats before it is quantised.
     ("shard/runtime/src/register/mod.rs", 1),
     // Limits, estimates, checks and reports that cover every format.
     ("coordinator/src/cli/serving/memory.rs", 1),

@@ -23,7 +23,7 @@ const NARROWEST_HEAD: u32 = 8;
 /// The bounds on a chunk's sums hold up to this many channels in a head.
 const WIDEST_HEAD: u32 = 128;
 
-/// What the checker does with a circuit.
+/// The check for which a circuit is exported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// Proves that each gadget has at most one witness.
