@@ -9,7 +9,7 @@ use obelysk_protocol::circuit::lists::{check_model, supports_decoding};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::verdict::registration_warning;
-use obelysk_response::known::{ExpectedModel, is_known};
+use obelysk_response::known::{ExpectedModel, KNOWN_MODELS, is_known};
 use obelysk_response::reply::{
     Abilities, EncodedPrompt, Prompt, Request, RequestError, VerifierLevel,
 };
@@ -128,6 +128,15 @@ fn find_offer(list: &Value, expected: &ExpectedModel) -> Option<(Digest, Offer)>
     Some((id, offer))
 }
 
+/// Names a known model that the server lists, such as the trusted one with another attention.
+fn known_alternative(list: &Value) -> Option<String> {
+    let known: Vec<Value> = serde_json::from_str(KNOWN_MODELS).ok()?;
+    let entry = list["data"].as_array()?.iter().find_map(|listed| {
+        (known.iter()).find(|entry| entry["model_id"] == listed["obelysk"]["model_id"])
+    })?;
+    Some(format!(", but that of {}", entry["preset"].as_str()?))
+}
+
 /// Downloads the model's files, before anything else runs.
 struct FileDownloader<'a> {
     upstream: &'a Upstream,
@@ -196,9 +205,10 @@ impl Model {
         let list = serde_json::from_slice(&list).unwrap_or_default();
         let (id, offer) = find_offer(&list, &trusted.expected).ok_or_else(|| {
             StartError::Server(format!(
-                "{}/models does not list the model id {}: check the URL and --model",
+                "{}/models does not list the model id {}{}: check the URL and --model",
                 upstream.base,
-                hex::encode(trusted.expected.select(None))
+                hex::encode(trusted.expected.select(None)),
+                known_alternative(&list).unwrap_or_default()
             ))
         })?;
         let warning = trusted.expected.warning(&id);

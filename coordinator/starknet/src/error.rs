@@ -471,8 +471,22 @@ pub(crate) fn revert_reason(text: &str) -> String {
     if reasons.is_empty() {
         shorten(text)
     } else {
-        shorten(&reasons.join(", "))
+        join_reasons(&reasons)
     }
+}
+
+/// Joins a contract's reasons, and explains those with which Cairo refuses a function's arguments.
+pub(crate) fn join_reasons(reasons: &[impl AsRef<str>]) -> String {
+    let explained = reasons.iter().map(|reason| match reason.as_ref() {
+        reason @ "Input too long for arguments" => {
+            format!("{reason} (give fewer arguments)")
+        }
+        reason if reason.starts_with("Failed to deserialize param") => {
+            format!("{reason} (that argument is missing, or does not fit its type)")
+        }
+        reason => reason.to_owned(),
+    });
+    shorten(&Vec::from_iter(explained).join(", "))
 }
 
 /// Revert reasons with which `protocol/cairo/src/session.cairo` rejects a call that it has already

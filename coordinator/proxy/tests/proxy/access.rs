@@ -2,7 +2,9 @@
 
 use crate::client::{CHAT, JSON_HEADERS, KEY, Proxy, chat, command};
 use crate::server::{self, MODEL_ID, send};
+use obelysk_response::known::ExpectedModel;
 use obelysk_test_support::http::{MockServer, Response};
+use serde_json::json;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -120,6 +122,18 @@ fn it_does_not_start_without_the_model_or_with_unsafe_settings() {
         3,
         "does not list the model id",
     );
+    let fine = server::except(
+        |request| request.target == "/v1/models",
+        |_, connection| {
+            let id = "smollm2-fine"
+                .parse::<ExpectedModel>()
+                .unwrap()
+                .select(None);
+            let list = json!({ "data": [{ "obelysk": { "model_id": hex::encode(id) } }] });
+            send(connection, &Response::new(200, list.to_string()))
+        },
+    );
+    assert_refused(&fine, &state, other_model, 3, "but that of smollm2-fine");
     let forger = server::except(
         |request| request.target.ends_with("/tokenizer.json"),
         |_, connection| send(connection, &Response::new(200, "{}")),

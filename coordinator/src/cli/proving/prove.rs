@@ -198,8 +198,8 @@ fn infer(
     }
     prover.check_scoring(model, args.served.logprobs.is_some())?;
     if args.served.completion.is_some() {
-        out.note(
-            "warning: tokenising --completion may give other tokens than were served, with larger \
+        out.warn_on_stderr(
+            "tokenising --completion may give other tokens than were served, with larger \
              gaps; prefer --completion-ids",
         );
     }

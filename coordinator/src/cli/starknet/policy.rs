@@ -241,7 +241,7 @@ impl Terms {
         };
         let model_id = hex(&self.model_id);
         out.note(&format!("the key fixes model {model_id}, and {texts}"));
-        (self.warnings.texts().iter()).for_each(|text| out.note(&format!("warning: {text}")));
+        (self.warnings.texts().iter()).for_each(|text| out.warn_on_stderr(text));
         let json = &mut report.json;
         json["model_id"] = json!(model_id);
         json["tokens"] = json!(self.tokens);

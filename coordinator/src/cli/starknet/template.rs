@@ -217,8 +217,8 @@ fn warn_of_merges(
             (joined.ends_with(&parts[index + 1]), "after"),
         ] {
             if !is_separate {
-                out.note(&format!(
-                    "warning: the content of {slot} would usually share a token with the text {side} it, so the model will read an unusual split: put something else there, such as a line break"
+                out.warn_on_stderr(&format!(
+                    "the content of {slot} would usually share a token with the text {side} it, so the model will read an unusual split: put something else there, such as a line break"
                 ));
             }
         }

@@ -5,6 +5,7 @@ use super::{
 };
 use crate::arguments::parse_arguments;
 use crate::chain::Chain;
+use crate::error::join_reasons;
 use crate::number::parse_hex;
 use crate::rpc::code;
 use crate::sender::Sender;
@@ -205,7 +206,7 @@ fn decode_reasons(message: &str) -> String {
     let reasons = Vec::from_iter(quoted.filter_map(|felt| short_string(&felt)));
     match reasons.is_empty() {
         true => message.to_owned(),
-        false => reasons.join(", "),
+        false => join_reasons(&reasons),
     }
 }
 

@@ -313,6 +313,11 @@ async fn a_contract_is_declared_deployed_and_inspected() {
         second_report.text
     );
 
+    for (arguments, advice) in [("", "argument is missing"), (" 1 2", "give fewer")] {
+        let refusal = cli.run(&format!("deploy {class}{arguments}"), true).await;
+        let message = refusal.expect_err("one argument is needed").to_string();
+        assert!(message.contains(advice), "{message}");
+    }
     let dry_run = cli
         .run(&format!("{deploy} --dry-run"), true)
         .await

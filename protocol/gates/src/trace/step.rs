@@ -86,7 +86,7 @@ impl<'a> RecordedVerifier<'a> {
             Some("the model has only one token")
         } else if class.is_some() && descriptor.logit_fraction().is_none() {
             Some(
-                "only the answers of an int16 decoder that can sample are padded, and this model has a key for each length",
+                "only the answers of an int16 decoder that can sample are padded, and this model has a key for each length: register a decoder with --weights int16, or give `chain key` --prompt-tokens",
             )
         } else if class.is_some() {
             (mode != DEFAULT_MODE).then_some("a padded proof needs the default mode")

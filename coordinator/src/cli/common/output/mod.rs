@@ -251,12 +251,21 @@ impl Out {
 
     /// Prints a note on stderr.
     pub fn note(&self, text: &str) {
+        Self::labelled("note:", text);
+    }
+
+    /// Prints a warning on stderr, for a command whose stdout is only its result.
+    pub fn warn_on_stderr(&self, text: &str) {
+        Self::labelled("warning:", text);
+    }
+
+    fn labelled(label: &str, text: &str) {
         let text = escape::lines(text);
         heartbeat::note_output();
         let _ = writeln!(
             std::io::stderr(),
             "{} {text}",
-            style("note:").for_stderr().yellow()
+            style(label).for_stderr().yellow()
         );
     }
 
