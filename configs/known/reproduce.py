@@ -43,11 +43,12 @@ class Shipped:
     `ID/registered.obr` is stored as its XOR with that one.
     """
 
-    def __init__(self, derives_lists: bool) -> None:
+    def __init__(self, derives_lists: bool, adds_lists: bool) -> None:
         self.entries = [Entry(**entry) for entry in json.loads(IDS.read_text())]
         with zipfile.ZipFile(ARCHIVE) as archive:
             self.files = {name: archive.read(name) for name in archive.namelist()}
         self.derives_lists = derives_lists
+        self.adds_lists = adds_lists
 
     def encode(self, entry: Entry, folder: Path) -> dict[str, bytes]:
         """Return the archive's files for a registered model."""
@@ -129,18 +130,21 @@ def reproduce_conversion(program: str, home: Path, shipped: Shipped, original: E
 
 
 def reproduce_list(program: str, home: Path, shipped: Shipped, entry: Entry) -> bool:
-    """Derive the key list of a model that was just registered, and add it if it is new. Return whether it is the shipped one.
+    """Derive the key list of a model that was just registered, or with `--add` a new one. Return whether it is the shipped one.
 
     A line of `key_lists.txt` has a model's id, its model key, and its list's file in hexadecimal.
     """
     if not shipped.derives_lists or entry.release != RELEASES[-1] or entry.preset in WITHOUT_LIST:
         return True
+    lines = LISTS.read_text().splitlines()
+    is_shipped = any(other.startswith(entry.model_id) for other in lines)
+    if not (is_shipped or shipped.adds_lists):
+        return True
     file = home / "list.obl"
     key = run(program, home, ["key", "--model", entry.preset, "--derive", "--out", str(file)], group="chain")["key"]
     line = f"{entry.model_id} {key} {file.read_bytes().hex()}"
-    lines = LISTS.read_text().splitlines()
     # A published list is never replaced, because contracts store its model key.
-    if any(other.startswith(entry.model_id) for other in lines):
+    if is_shipped:
         outcome = "reproduced" if line in lines else "FAILED"
     else:
         LISTS.write_text("".join(f"{other}\n" for other in sorted([*lines, line])))
@@ -166,9 +170,9 @@ def main() -> int:
     parser.add_argument("--release", action="append", choices=RELEASES, help="only this release; can be repeated")
     parser.add_argument("--add", action="store_true", help="also register and store the ids that are missing")
     parser.add_argument("--avx2", action="store_true", help="hide AVX-512; needs cc, and cpuid_fault in /proc/cpuinfo")
-    parser.add_argument("--lists", action="store_true", help="also derive each key list, which takes minutes, and store new ones")
+    parser.add_argument("--lists", action="store_true", help="also derive the shipped key lists, and with --add new ones")
     args = parser.parse_args()
-    shipped = Shipped(args.lists)
+    shipped = Shipped(args.lists, args.add)
     passed = True
     with tempfile.TemporaryDirectory() as folder:
         if args.avx2:
