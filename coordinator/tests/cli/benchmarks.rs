@@ -213,6 +213,7 @@ fn a_machine_is_measured_beside_its_estimates_and_leaves_only_a_report() {
 }
 
 #[test]
+#[ignore = "long: runs a benchmark"]
 fn a_machine_that_fails_or_is_too_small_is_reported() {
     let Some(gpu) = stand_in() else { return };
     let home = TestHome::empty();

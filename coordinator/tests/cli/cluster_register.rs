@@ -553,6 +553,7 @@ fn three_nodes_match_local_registration_when_one_is_killed() {
 }
 
 #[test]
+#[ignore = "long: the stand-in GPU interprets several proofs"]
 fn the_gpu_nodes_of_one_machine_share_the_tasks_until_a_second_machine_checks_them() {
     const FILES: usize = 3;
     const NODES: [&str; 4] = ["box", "box-2", "box-3", "box-4"];
@@ -643,6 +644,7 @@ fn the_gpu_nodes_of_one_machine_share_the_tasks_until_a_second_machine_checks_th
 }
 
 #[test]
+#[ignore = "long: one of several faults during a registration"]
 fn detached_registrations_run_side_by_side_and_outlive_the_coordinator() {
     let mut cluster = Cluster::start();
     let source = cluster.folder_url();
@@ -987,6 +989,7 @@ fn the_hub_token_reaches_nodes_only_on_request() {
 }
 
 #[test]
+#[ignore = "long: one of several faults during a registration"]
 fn a_registration_outlasts_the_hubs_anonymous_quota_and_its_links() {
     let options = Options {
         layers: 1,

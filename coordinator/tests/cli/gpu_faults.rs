@@ -187,6 +187,7 @@ fn a_gpu_that_fails_during_a_proof_gives_an_error_or_the_cpus_proof() {
 }
 
 #[test]
+#[ignore = "long: one of several faults of a stand-in GPU"]
 fn a_hung_peer_gives_a_warning_and_copies_through_the_host() {
     let Some(healthy) = stand_in() else { return };
     let two_gpus = healthy.with(Setting::Gpus, 2);

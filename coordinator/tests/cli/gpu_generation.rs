@@ -103,6 +103,7 @@ fn three_gpus_give_the_cpus_tokens_whatever_fails() {
 }
 
 #[test]
+#[ignore = "long: one of several faults of a stand-in GPU"]
 fn a_graph_launch_that_blocks_is_aborted_and_graphs_can_be_turned_off() {
     let Some(machine) = stand_in() else { return };
     let machine = machine
@@ -142,7 +143,7 @@ fn a_graph_launch_that_blocks_is_aborted_and_graphs_can_be_turned_off() {
 }
 
 #[test]
-#[ignore = "ci: waits half a minute for the watchdog"]
+#[ignore = "long: one of several faults of a stand-in GPU"]
 fn a_process_whose_driver_stays_blocked_exits() {
     let Some(machine) = stand_in() else { return };
     let machine = machine

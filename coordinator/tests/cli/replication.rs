@@ -224,6 +224,7 @@ pub fn blobs(home: &TestHome, state: &str) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "long: one of several failovers during a proof"]
 fn leader_failover_during_a_proof_does_not_change_its_bytes() {
     let home = TestHome::empty();
     home.register_layered_toy("toy", 5, 8);

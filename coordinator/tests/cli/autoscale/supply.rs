@@ -190,6 +190,7 @@ fn a_job_waits_for_the_return_of_a_node_that_has_its_own_copy() {
 }
 
 #[test]
+#[ignore = "long: one of several checks of the wanted nodes"]
 fn requests_want_a_machine_beside_an_unfit_node_and_no_more_for_each_that_joins() {
     let mut cluster = Cluster::start(home_with_decoder(), "");
     cluster.json("model push toy");
@@ -212,6 +213,7 @@ fn requests_want_a_machine_beside_an_unfit_node_and_no_more_for_each_that_joins(
 }
 
 #[test]
+#[ignore = "long: one of several checks of the wanted nodes"]
 fn a_restarted_coordinator_wants_as_many_nodes_for_the_same_queue() {
     // Without a settling time, only the saved costs can restore the demand.
     let settings = "scale_target_s = 1\nscale_settle_s = 0\n";

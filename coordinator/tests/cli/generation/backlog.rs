@@ -115,6 +115,7 @@ fn open_jobs(status: &Value) -> u64 {
 
 /// Both counts follow from the same measured times, so the test does not depend on this machine.
 #[test]
+#[ignore = "long: one of several checks of the wanted nodes"]
 fn a_backlog_behind_serve_wants_as_many_nodes_as_the_same_jobs() {
     const TEXTS: u32 = 40;
     const TOKENS: u32 = 48;

@@ -80,6 +80,7 @@ fn prove(cluster: &Cluster, options: &str) {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn a_false_head_is_quarantined_without_layer_groups() {
     let (_, cluster) = cluster_with_a_false_head(&["--trees", "separate"]);
     prove(&cluster, "");

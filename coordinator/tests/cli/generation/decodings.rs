@@ -281,6 +281,7 @@ fn all_pairs_of_options_give_the_tokens_and_lists_of_one_process() {
 }
 
 #[test]
+#[ignore = "long: a slow variant of generating on a cluster"]
 fn a_masked_answer_with_penalties_survives_a_lost_stage_and_a_restarted_coordinator() {
     let (mut cluster, generators) = cluster_of_two(FAILOVER_SETTINGS);
     let features = [
@@ -310,6 +311,7 @@ fn a_masked_answer_with_penalties_survives_a_lost_stage_and_a_restarted_coordina
 }
 
 #[test]
+#[ignore = "long: a slow variant of generating on a cluster"]
 fn a_job_above_one_mebibyte_is_proved() {
     let (cluster, generators) = cluster_of_two(SETTINGS);
     // Every sequence states its bias, which makes the job large with few tokens.

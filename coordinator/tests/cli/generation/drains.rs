@@ -107,6 +107,7 @@ fn a_draining_node_decodes_until_its_successor_has_caught_up() {
 }
 
 #[test]
+#[ignore = "long: a slow variant of generating on a cluster"]
 fn an_answer_moves_to_a_route_that_gives_the_remaining_nodes_other_segments() {
     let registrar = registrar_home();
     let mut cluster = Cluster::start(SETTINGS);

@@ -190,6 +190,7 @@ fn generation_goes_on_without_a_faulty_gpu(fault: Setting, earlier_answers: usiz
 }
 
 #[test]
+#[ignore = "long: one of several faults of a stand-in GPU"]
 fn generation_goes_on_without_a_lost_gpu_and_node_list_says_so() {
     generation_goes_on_without_a_faulty_gpu(Setting::LostFromCall, 1);
 }
@@ -224,6 +225,7 @@ fn node_list_says_before_the_first_request_that_a_model_exceeds_the_gpus() {
 }
 
 #[test]
+#[ignore = "long: one of several faults of a stand-in GPU"]
 fn stages_give_the_cpus_tokens_although_copies_between_their_gpus_are_lost() {
     let Some(gpus) = stand_in() else { return };
     let gpus = gpus.with(Setting::Gpus, 2).with(Setting::LostCopies, true);

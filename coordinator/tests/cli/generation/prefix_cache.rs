@@ -143,6 +143,7 @@ fn only_the_same_key_and_user_reuse_a_prompt_and_both_apis_verify() {
 }
 
 #[test]
+#[ignore = "long: the stand-in GPU interprets several proofs"]
 fn a_gpu_reuses_prefixes_and_follows_schemas_and_top_k_like_the_cpu() {
     let Some(machine) = stand_in() else { return };
     let home = registrar_home();

@@ -88,6 +88,7 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "long: a slow variant of generating on a cluster"]
 fn drafts_save_round_trips_and_change_no_token_or_proof() {
     let registrar = registrar_home();
     let mut cluster = Cluster::start(SETTINGS);
@@ -141,6 +142,7 @@ fn drafts_save_round_trips_and_change_no_token_or_proof() {
 }
 
 #[test]
+#[ignore = "long: a slow variant of generating on a cluster"]
 fn one_stage_generates_and_two_nodes_prove_without_fetching_a_state() {
     let registrar = registrar_home();
     std::fs::remove_dir_all(registrar.path("home/models/tiny")).unwrap();

@@ -304,6 +304,7 @@ impl Journey {
 }
 
 #[test]
+#[ignore = "long: the stand-in GPU interprets several proofs"]
 fn eight_gpus_answer_by_the_guide_to_a_large_model() {
     let Some(machine) = stand_in() else { return };
     let reference = Reference::new();

@@ -126,13 +126,17 @@ journeys! {
     local_gpu:           OneProcess                                      DefaultLevel Standard Gpu Greedy   Hidden Experts Blake2s  Grouped   Conversation;
     #[ignore = "long: Poseidon hashes slowly"]
     registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder DefaultLevel Standard Cpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn      Detached;
+    #[ignore = "long: the stand-in GPU interprets several proofs"]
     registered_gpu:      OneCoordinator    ClusterRegistered Quic Folder DefaultLevel Standard Gpu Sampled  Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
     registered_upstream: OneCoordinator    ClusterRegistered Tcp  Bucket DefaultLevel Fine     Cpu Upstream Plain  Experts Blake2s  Grouped   Conversation Detached;
+    #[ignore = "long: proves without layer groups"]
     pushed_upstream:     OneCoordinator    Pushed            Quic Folder DefaultLevel Standard Cpu Upstream Plain  Dense   Blake2s  Ungrouped Conversation Attached;
     pushed_fine:         OneCoordinator    Pushed            Quic Folder DefaultLevel Fine     Cpu Greedy   Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
     pushed_hidden:       OneCoordinator    Pushed            Tcp  Bucket DefaultLevel Standard Cpu Greedy   Hidden Dense   Blake2s  Grouped   OneTurn      Attached;
     replicated:          ThreeCoordinators ClusterRegistered Quic Folder NewestLevel  Standard Cpu Greedy   Plain  Hybrid  Blake2s  Grouped   Conversation Attached;
+    #[ignore = "long: proves without layer groups"]
     pushed_experts:      OneCoordinator    Pushed            Tcp  Folder DefaultLevel Standard Cpu Sampled  Hidden Experts Blake2s  Ungrouped OneTurn      Attached;
+    #[ignore = "long: other journeys have three coordinators, and hidden weights"]
     replicated_hidden:   ThreeCoordinators Pushed            Quic Bucket NewestLevel  Standard Cpu Sampled  Hidden Experts Blake2s  Grouped   OneTurn      Detached;
     #[ignore = "long: the stand-in GPU interprets several proofs"]
     replicated_gpu:      ThreeCoordinators Pushed            Tcp  Bucket NewestLevel  Fine     Gpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn      Detached;

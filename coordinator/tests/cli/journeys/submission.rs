@@ -207,6 +207,7 @@ impl<'a> SubmittingCluster<'a> {
 }
 
 #[test]
+#[ignore = "long: Poseidon hashes slowly"]
 fn a_submission_outlives_its_leader_and_a_contract_acts_on_the_answer() {
     let folder = tempfile::tempdir().unwrap();
     let Some(chain) = TestChain::new("a_submission_outlives_its_leader", folder.path()) else {

@@ -211,6 +211,7 @@ fn a_repeated_command_joins_its_job_until_someone_has_the_proof() {
 }
 
 #[test]
+#[ignore = "long: fills a cluster with jobs"]
 fn a_flood_through_the_sdk_leaves_room_for_another_client() {
     let cluster = cluster_with_toy();
     let bulk = Team::new(&cluster, "bulk");

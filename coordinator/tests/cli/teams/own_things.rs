@@ -68,6 +68,7 @@ fn a_team_pushes_a_model_that_no_other_sees_and_is_billed_for_each_model() {
 }
 
 #[test]
+#[ignore = "long: fills a cluster with jobs"]
 fn an_unfetched_proof_outlasts_other_teams_jobs_and_new_work_is_refused_instead() {
     let mut cluster = Cluster::start(1, "auto", "--max-retained-bytes 1000");
     cluster.coordinators[0].home.register_toy("toy", 5);

@@ -157,7 +157,7 @@ fn cpu_seconds(nodes: &[Machine]) -> f64 {
 }
 
 #[test]
-#[ignore = "ci: proves a tree of three steps"]
+#[ignore = "long: proves a tree of three steps"]
 fn a_detached_compression_is_billed_the_nodes_time_across_a_failover() {
     let mut cluster = Cluster::start(3, "auto", "");
     let (team, compress) = team_with_proof(&cluster, "search");
