@@ -148,10 +148,15 @@ class Cluster:
         return next(machine for machine in self.coordinators if machine.name in names)
 
     def transfer(self, machine: Machine) -> None:
-        """Makes a coordinator the leader."""
-        if self.leader() is not machine:
+        """Makes a coordinator the leader. A slow member can lose the election that a transfer starts, so that is repeated."""
+
+        def leads() -> bool:
+            if self.leader() is machine:
+                return True
             obelysk(f"coordinator transfer {self.members()[machine.name]['id']}")
-        wait_until(f"{machine.name} leads", lambda: self.leader() is machine)
+            return False
+
+        wait_until(f"{machine.name} leads", leads)
 
     def wait_for_voters(self) -> None:
         for machine in self.coordinators:
