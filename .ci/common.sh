@@ -61,7 +61,9 @@ tests() {
 
 # Compares the Python verifier with the binary, on golden proofs, damaged files and the forgeries that the tests exported.
 second_verifier() {
-    PYTHONPATH="$ci/numpy" with_timeout 2h python3 -B tests/reference/compare.py "$obelysk" --forgeries "$EXPORT_FORGERIES" "$@"
+    local limit=60m
+    [[ $* != *--long* ]] || limit=2h
+    PYTHONPATH="$ci/numpy" with_timeout "$limit" python3 -B tests/reference/compare.py "$obelysk" --forgeries "$EXPORT_FORGERIES" "$@"
 }
 
 # Lets the Python verifier check wraps, and the wiring that keys commit to. `build` has built the exporter.
