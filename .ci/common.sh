@@ -59,6 +59,25 @@ tests() {
         cargo test --locked --workspace "${cargo_options[@]}" --no-fail-fast --config "$runner" "${@:2}"
 }
 
+# Checks that each gadget of the int16 decoder's circuits has at most one witness, and that the gates and the gadgets of
+# the recorded verifier compute their functions. `build` has built the exporter, and the tests have written the other files.
+one_witness() {
+    local -x PYTHONPATH="$ci/z3"
+    local circuits="$ci/circuits.jsonl" passed=tests/smt/passed.sha256 digest
+    with_timeout 20m target/debug/examples/export_circuits >"$circuits" || return 1
+    # The solver's limits count work and not time, so its answers depend on these files alone.
+    digest=$(sha256sum "$circuits" "$EXPORT_GADGETS" "$EXPORT_SAMPLING_GATES" protocol/cairo/compressed/src/circuit.cairo \
+        tests/smt/*.{py,txt} | cut -d' ' -f1 | LC_ALL=C sort | sha256sum) || return 1
+    if [[ -z ${OBELYSK_LONG:-} && ${digest%% *} == "$(<"$passed")" ]]; then
+        skip "the circuits, gates and their checks are those that z3 last proved; .ci/long keys proves them anyway"
+        return
+    fi
+    with_timeout 10m python3 -B tests/smt/frozen_gates.py "$EXPORT_SAMPLING_GATES" &&
+        with_timeout 10m python3 -B tests/smt/recorded.py "$EXPORT_GADGETS" &&
+        with_timeout 40m python3 -B tests/smt "$circuits" &&
+        echo "To skip these proofs until their inputs change, write ${digest%% *} to $passed"
+}
+
 # Compares the Python verifier with the binary, on golden proofs, damaged files and the forgeries that the tests exported.
 second_verifier() {
     local limit=60m
