@@ -289,6 +289,7 @@ fn released_verifiers_accept_the_answers_that_their_release_gives_too() {
 }
 
 #[test]
+#[ignore = "long: generates up to the limit on masks"]
 fn an_answer_ends_at_the_limit_on_masks_and_a_hostile_schema_is_refused() {
     let home = scripted_home();
     let server = Server::start(&home, &["--prove", "none", "--max-tokens", "2048"]);

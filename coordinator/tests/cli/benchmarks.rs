@@ -74,6 +74,7 @@ fn assert_simulation_matches_cluster(layout: &str, mode: u8) -> Value {
 }
 
 #[test]
+#[ignore = "long: runs a benchmark"]
 fn the_simulator_matches_a_cluster_with_the_default_groups() {
     assert_eq!(assert_simulation_matches_cluster("", 2)["trees"], "groups");
 }
@@ -184,6 +185,7 @@ fn assert_complete(report: &Value) {
 }
 
 #[test]
+#[ignore = "long: runs a benchmark"]
 fn a_machine_is_measured_beside_its_estimates_and_leaves_only_a_report() {
     let home = TestHome::empty();
     let run = bench(&home, &format!("{TINY_MACHINE} --device cpu")).expect(0);

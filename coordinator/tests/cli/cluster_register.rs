@@ -480,6 +480,7 @@ fn nodes_register_at_a_higher_security_level() {
 }
 
 #[test]
+#[ignore = "long: one of several faults during a registration"]
 fn three_nodes_match_local_registration_when_one_is_killed() {
     let cluster = Cluster::start();
     let proxies = [
@@ -876,6 +877,7 @@ fn a_node_with_a_full_disk_is_reported_and_registration_succeeds() {
 }
 
 #[test]
+#[ignore = "long: the journeys cover its main path"]
 fn one_node_is_enough_only_if_trusted_and_reads_a_bucket_without_its_key() {
     let cluster = Cluster::start();
     // A node that does not fetch models opens no task stream, like a node of an earlier release.
@@ -1081,6 +1083,7 @@ fn unsupported_cluster_registrations_are_refused_before_any_work() {
 }
 
 #[test]
+#[ignore = "long: the journeys cover its main path"]
 fn nodes_choose_the_finer_options_and_suppress_tokens_as_one_machine_does() {
     let options = Options {
         layers: 1,

@@ -204,7 +204,7 @@ fn seconds(estimate: &Value, step: &str) -> f64 {
 }
 
 #[test]
-#[ignore = "ci: builds the circuits of large presets"]
+#[ignore = "long: builds the circuits of large presets"]
 fn every_named_fleet_holds_the_presets_that_it_is_meant_for() {
     let sources = [
         fleets_of_the_guide,
@@ -383,7 +383,7 @@ fn the_time_of_verifying_follows_the_circuits() {
 }
 
 #[test]
-#[ignore = "ci: counts a layer's proof at 4,096 tokens"]
+#[ignore = "long: counts a layer's proof at 4,096 tokens"]
 fn the_least_gpu_memory_is_near_the_provers_minimum() {
     let job = "--shape llama3-8b --prompt-tokens 4095 --max-tokens 1 --jobs 2";
     let proving = &estimates(job, &[H100_MACHINE])[0]["fullest_gpu"]["proving"];

@@ -431,6 +431,7 @@ fn prove_batch(registrar: &TestHome, cluster: &Cluster, sequences: usize, tokens
 }
 
 #[test]
+#[ignore = "long: a slow variant of generating on a cluster"]
 fn slices_of_a_mixture_generate_and_score_as_a_local_run_does() {
     let (registrar, cluster) = mixture_on_cluster();
     prove_batch(&registrar, &cluster, 2, 5);
@@ -560,6 +561,7 @@ fn a_lying_stage_is_quarantined_and_the_other_nodes_take_over() {
 }
 
 #[test]
+#[ignore = "long: one of several lies of a stage"]
 fn a_stage_that_lies_only_in_the_last_group_is_quarantined() {
     let honest = registrar_home();
     let liar = registrar_home();

@@ -130,6 +130,7 @@ fn an_unusable_machine_is_refused_by_prove_and_by_the_doctor() {
 }
 
 #[test]
+#[ignore = "long: one of several faults of a stand-in GPU"]
 fn a_gpu_that_fails_during_a_proof_gives_an_error_or_the_cpus_proof() {
     let Some(healthy) = stand_in() else { return };
     // The embedding alone goes through every phase of a proof.

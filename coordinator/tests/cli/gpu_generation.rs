@@ -71,6 +71,7 @@ impl Fixture {
 }
 
 #[test]
+#[ignore = "long: one of several faults of a stand-in GPU"]
 fn three_gpus_give_the_cpus_tokens_whatever_fails() {
     let Some(machine) = stand_in() else { return };
     let machine = machine.with(Setting::Gpus, 3);

@@ -562,6 +562,7 @@ fn set_proof_counter(sandbox: &TestHome, proofs: u64) {
 }
 
 #[test]
+#[ignore = "long: the journeys cover its main path"]
 fn the_last_permit_gives_the_same_bytes_in_a_cluster_that_loses_a_node() {
     assert_same_bytes_after_losing_a_node("groups");
 }

@@ -120,6 +120,7 @@ fn home_with_decoder() -> TestHome {
 }
 
 #[test]
+#[ignore = "long: one of several checks of the wanted nodes"]
 fn unfit_nodes_are_explained_and_do_not_keep_the_autoscaler_from_starting_a_machine() {
     let mut cluster = Cluster::start(TestHome::with_toy(), "");
     cluster.json("model push toy");
@@ -172,6 +173,7 @@ fn work_on_a_model_that_is_not_pushed_fails_with_the_remedy_before_its_deadline(
 }
 
 #[test]
+#[ignore = "long: one of several checks of the wanted nodes"]
 fn a_job_waits_for_the_return_of_a_node_that_has_its_own_copy() {
     let mut cluster = Cluster::start(TestHome::with_toy(), "wait_deadline_ms = 12000\n");
     cluster.add_node(TestHome::empty(), "--name bare");

@@ -88,6 +88,7 @@ fn a_false_head_is_quarantined_without_layer_groups() {
 }
 
 #[test]
+#[ignore = "long: one of several lies of a stage"]
 fn a_false_head_is_quarantined_for_a_job_with_token_lists() {
     let (_, cluster) = cluster_with_a_false_head(&["--groups", "3"]);
     prove(&cluster, " --logprobs 2");
@@ -110,6 +111,7 @@ fn a_false_head_is_quarantined_for_a_job_with_a_decoding() {
 }
 
 #[test]
+#[ignore = "long: one of several lies of a stage"]
 fn a_token_that_honest_lists_contradict_is_blamed_without_a_job() {
     let (honest, mut cluster) = cluster_with_a_false_head(&["--groups", "3"]);
     let generators = Generators::new(honest, &cluster);
@@ -130,6 +132,7 @@ fn a_false_head_is_quarantined_for_a_resumed_request() {
 }
 
 #[test]
+#[ignore = "long: one of several lies of a stage"]
 fn a_lying_stage_that_leaves_with_its_states_is_quarantined() {
     let mut cluster = cluster_with_a_liar();
     let spec = cluster.resume(model_id(&registrar_home()), &[]);

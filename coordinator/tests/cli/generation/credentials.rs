@@ -53,6 +53,7 @@ fn generation_cpu_seconds(node: SocketAddr) -> f64 {
 }
 
 #[test]
+#[ignore = "long: a slow variant of generating on a cluster"]
 fn a_short_request_overtakes_a_flood_that_fills_every_slot_and_no_token_changes() {
     let registrar = registrar_home();
     let (cluster, other) = shared_cluster(&registrar, &[]);

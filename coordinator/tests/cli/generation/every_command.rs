@@ -38,6 +38,7 @@ fn assert_refused(output: RunOutput, remedy: &str) {
 }
 
 #[test]
+#[ignore = "long: the journeys cover its main path"]
 fn every_command_works_with_a_model_that_the_cluster_registered_or_names_a_remedy() {
     let mut cluster = Cluster::start(SETTINGS);
     (0..2).for_each(|_| cluster.add_node(TestHome::empty()));

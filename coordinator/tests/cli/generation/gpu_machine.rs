@@ -102,6 +102,7 @@ impl GpuMachine {
 }
 
 #[test]
+#[ignore = "long: a slow variant of generating on GPUs"]
 fn the_gpus_of_a_process_share_a_cache_and_one_stage_that_outlasts_its_node() {
     let Some(gpus) = stand_in() else { return };
     let registrar = registrar_home();
@@ -196,6 +197,7 @@ fn generation_goes_on_without_a_lost_gpu_and_node_list_says_so() {
 }
 
 #[test]
+#[ignore = "long: one of several faults of a stand-in GPU"]
 fn a_gpu_that_miscomputes_before_the_first_request_is_left_out() {
     generation_goes_on_without_a_faulty_gpu(Setting::WrongFromLaunch, 0);
 }
@@ -258,6 +260,7 @@ fn ids(range: std::ops::Range<u32>) -> String {
 }
 
 #[test]
+#[ignore = "long: a slow variant of generating on GPUs"]
 fn a_pass_downloads_only_the_states_between_groups() {
     const ROWS: u32 = 32;
     let Some(gpu) = stand_in() else { return };

@@ -101,6 +101,7 @@ fn a_marked_response_verifies_strictly_and_others_have_no_mark() {
 }
 
 #[test]
+#[ignore = "long: a slow variant of generating on a cluster"]
 fn nodes_mark_an_answer_as_one_process_does() {
     let home = clipping_home();
     let generate = ["generate", "--prompt", "Hi", "--max-tokens", "2"];

@@ -162,6 +162,7 @@ fn a_gpu_reuses_prefixes_and_follows_schemas_and_top_k_like_the_cpu() {
 }
 
 #[test]
+#[ignore = "long: a slow variant of generating on a cluster"]
 fn a_cluster_reuses_prefixes_after_their_proofs_and_recomputes_those_of_a_lost_node() {
     let registrar = registrar_home();
     let mut cluster = Cluster::start(FAILOVER_SETTINGS);

@@ -46,6 +46,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "long: a slow variant of generating on a cluster"]
 fn weights_come_from_a_node_that_shares_them_or_else_from_the_leader() {
     let registrar = register_source_with(home_with_large_layers(), &["--groups", "2"]);
     let shared = free_address().to_string();

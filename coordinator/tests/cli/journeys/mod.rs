@@ -117,7 +117,7 @@ macro_rules! journeys {
 }
 
 journeys! {
-    #[ignore = "ci: Poseidon hashes slowly"]
+    #[ignore = "long: Poseidon hashes slowly"]
     local_poseidon:      OneProcess                                      DefaultLevel Standard Cpu Greedy   Plain  Experts Poseidon Ungrouped Conversation;
     local_sampled:       OneProcess                                      NewestLevel  Standard Cpu Sampled  Plain  Experts Blake2s  Ungrouped Conversation;
     local_upstream:      OneProcess                                      DefaultLevel Standard Cpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn;
@@ -133,6 +133,7 @@ journeys! {
     pushed_upstream:     OneCoordinator    Pushed            Quic Folder DefaultLevel Standard Cpu Upstream Plain  Dense   Blake2s  Ungrouped Conversation Attached;
     pushed_fine:         OneCoordinator    Pushed            Quic Folder DefaultLevel Fine     Cpu Greedy   Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
     pushed_hidden:       OneCoordinator    Pushed            Tcp  Bucket DefaultLevel Standard Cpu Greedy   Hidden Dense   Blake2s  Grouped   OneTurn      Attached;
+    #[ignore = "long: the tests of served chains have three coordinators too"]
     replicated:          ThreeCoordinators ClusterRegistered Quic Folder NewestLevel  Standard Cpu Greedy   Plain  Hybrid  Blake2s  Grouped   Conversation Attached;
     #[ignore = "long: proves without layer groups"]
     pushed_experts:      OneCoordinator    Pushed            Tcp  Folder DefaultLevel Standard Cpu Sampled  Hidden Experts Blake2s  Ungrouped OneTurn      Attached;

@@ -29,6 +29,7 @@ fn checks_for_leader(replica: &Replica) -> usize {
 }
 
 #[test]
+#[ignore = "long: proves several times with three coordinators"]
 fn followers_verify_and_send_weights_without_changing_a_proof() {
     let home = home_with_large_layers();
     home.write_short_texts("source");

@@ -20,6 +20,7 @@ fn open_client(cluster: &Cluster, name: &str) -> Value {
 }
 
 #[test]
+#[ignore = "long: a slow variant of the tests of teams"]
 fn a_replaced_credential_leaves_jobs_limits_and_usage_to_its_team_across_a_failover() {
     let mut cluster = Cluster::start(3, "auto", "");
     cluster.coordinators[0].home.register_toy("toy", 5);
@@ -52,6 +53,7 @@ fn a_replaced_credential_leaves_jobs_limits_and_usage_to_its_team_across_a_failo
 }
 
 #[test]
+#[ignore = "long: a slow variant of the tests of teams"]
 fn serve_renews_its_credential_and_takes_a_replacement_without_a_restart() {
     let mut cluster = Cluster::start(1, "auto", "");
     let registrar = shared_decoder_home();

@@ -162,6 +162,7 @@ fn options_that_need_the_waiting_client_are_refused_before_anything_is_opened() 
 }
 
 #[test]
+#[ignore = "long: a slow variant of the tests of teams"]
 fn a_repeated_command_joins_its_job_until_someone_has_the_proof() {
     let mut cluster = cluster_with_toy();
     let mut team = Team::new(&cluster, "search");
@@ -321,6 +322,7 @@ fn limits_hold_and_usage_is_counted_once_across_a_restart() {
 }
 
 #[test]
+#[ignore = "long: a slow variant of the tests of teams"]
 fn a_sampled_answer_is_joined_with_the_printed_seed_and_fetched_with_its_text() {
     let mut cluster = Cluster::start(1, "auto", "");
     let mut team = Team::new(&cluster, "search");

@@ -26,6 +26,7 @@ fn publish(cluster: &Cluster, team: &Team) {
 }
 
 #[test]
+#[ignore = "long: a slow variant of the tests of teams"]
 fn a_compression_is_listed_limited_detached_and_cancelled_and_outlives_its_leader() {
     let mut cluster = Cluster::start(3, "auto", "");
     let (mut team, compress) = team_with_proof(&cluster, "search --max-jobs 1");

@@ -72,6 +72,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn a_client_generates_with_int8_weights_or_is_refused_at_the_start() {
     let owner = decoder_home("--weights int8");
     let cluster = Cluster::start(&owner, UNSET, "tiny");

@@ -10,7 +10,7 @@ use std::os::unix::fs::PermissionsExt as _;
 const FLAG: &str = "--submit-published";
 
 #[test]
-#[ignore = "ci: Poseidon hashes slowly"]
+#[ignore = "long: Poseidon hashes slowly"]
 fn an_earlier_cluster_pays_for_published_models_after_one_confirmation() {
     let server = TestHome::empty();
     let client = TestHome::with_toy();

@@ -75,6 +75,7 @@ fn assert_within_budget(
 }
 
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn int8_layer_of_llama_3_8b_stays_within_its_budget() {
     let budget = Budget {
         launches: 800,

@@ -278,6 +278,7 @@ pub fn blocks_of_rows<D: Device>(backend: &CudaBackend<D>) {
 /// Attention dominates the cost, so only one sequence crosses a block's end: that between the
 /// passes.
 #[test]
+#[ignore = "long: interprets a large proof"]
 fn passes_match_the_cpu() {
     let Some(host) = host() else { return };
     let shape = Int16Toy {

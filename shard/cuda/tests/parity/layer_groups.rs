@@ -256,6 +256,7 @@ fn a_witness_from_retained_products_matches_the_cpu() {
 
 /// Covers gains, masks and routing in a block of four rows, on one device and on two.
 #[test]
+#[ignore = "long: interprets a large proof"]
 fn proof_with_a_short_block_matches_the_cpu() {
     let Some(host) = host() else { return };
     let mut job = GroupedJob::two_layers(&[3, 1], true);

@@ -89,6 +89,7 @@ fn connecting_measures_the_link_even_if_graphs_are_refused() {
 }
 
 #[test]
+#[ignore = "long: one of several faults of a stand-in GPU"]
 fn a_faulty_link_is_closed_for_good_and_leaves_the_gpus_usable() {
     let faulty = |fault| machine(2).with(Setting::LinkFault, fault);
     // The first sum of a graph follows the test sum, one to warm up, and 16 plain ones.
@@ -109,6 +110,7 @@ fn a_faulty_link_is_closed_for_good_and_leaves_the_gpus_usable() {
 }
 
 #[test]
+#[ignore = "long: a slow variant of generating on GPUs"]
 fn two_models_generate_on_gpus_that_prove_over_a_link_of_their_own() {
     const TOKENS: usize = 6;
     on_stand_in(&machine(2), || {

@@ -233,6 +233,7 @@ fn a_faulty_link_is_refused_and_leaves_the_gpus_usable() {
 }
 
 #[test]
+#[ignore = "long: one of several faults of a stand-in GPU"]
 fn a_link_that_breaks_later_is_closed_and_the_host_takes_over() {
     let breaking = |fault, copies| {
         two_gpus()
