@@ -72,7 +72,7 @@ pub fn post(url: &str, body: &[u8]) -> Value {
 }
 
 #[test]
-#[ignore = "long: Poseidon hashes slowly"]
+#[ignore = "long: one of several tests of paying on a local node"]
 fn submit_checks_its_limit_before_the_wrap_and_follows_the_price_and_the_nonce() {
     let machine = machine_with_key();
     let Some((chain, payment)) = start_chain("submit_checks_its_limit", &machine) else {

@@ -197,7 +197,7 @@ fn packet_loss_duplication_and_reordering_do_not_change_the_proof() {
 /// The coordinator and all nodes are killed together during a job and then restarted, while the
 /// client waits.
 #[test]
-#[ignore = "long: proves several times with three coordinators"]
+#[ignore = "long: one of several faults during a proof"]
 fn a_cluster_wide_power_loss_does_not_change_the_proof() {
     let sandbox = TestHome::empty();
     sandbox.register_layered_toy("toy", 5, 8);

@@ -484,7 +484,7 @@ fn a_waiting_queue_follows_a_node_that_arrives() {
 }
 
 #[test]
-#[ignore = "long: a slow variant of the tests of teams"]
+#[ignore = "long: a slow variant of scheduling several owners"]
 fn owners_share_the_nodes_time_by_weight_whatever_their_jobs_cost() {
     let mut random = SplitMix64::new(96);
     for case in 0..12 {

@@ -45,7 +45,7 @@ fn send_as_a_wallet(network: &Network, file: &Value) {
 }
 
 #[test]
-#[ignore = "long: Poseidon hashes slowly"]
+#[ignore = "long: one of several tests of paying on a local node"]
 fn nothing_is_wrapped_without_funds_and_any_wallet_can_pay() {
     let Some(network) = Network::start("nothing_is_wrapped_without_funds", machine_with_list())
     else {
