@@ -1,4 +1,4 @@
-# Runs the same checks as a local `.ci/run`.
+# Runs the same checks as a local `.ci/run lints` and `.ci/run`.
 name: CI
 
 on:
@@ -18,7 +18,7 @@ env:
   CI: "true"
 
 jobs:
-  # Reports format and lints long before the tests end.
+  # Reports format and lints long before the tests end. Only this job lints the build without features.
   lints:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
