@@ -108,6 +108,7 @@ fn released_proof(server: &Server, saved: &Value) -> Value {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn calls_and_content_follow_their_schemas_and_are_verified_and_audited() {
     let home = scripted_home();
     let server = Server::start(&home, &["--prove", "none"]);
@@ -249,6 +250,7 @@ pub fn verify_as_released(
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn released_verifiers_accept_the_answers_that_their_release_gives_too() {
     let home = scripted_home();
     let server = Server::start(&home, &[]);

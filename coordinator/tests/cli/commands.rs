@@ -175,6 +175,7 @@ fn a_proof_for_another_model_is_reported_as_such() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn all_modes_work_locally_and_clusters_refuse_mode_0() {
     let sandbox = TestHome::with_toy();
     for mode in ["0", "1", "2"] {

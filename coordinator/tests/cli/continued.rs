@@ -44,6 +44,7 @@ fn follow_advice(home: &TestHome, proved: &RunOutput) -> RunOutput {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn steps_and_branches_verify_from_earlier_proofs_or_from_a_checkpoint() {
     let home = home_with(MODEL);
     let first = "--ids 9,8,7,6 --temperature 1 --seed 3 --continuable";

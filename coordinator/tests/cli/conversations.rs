@@ -282,6 +282,7 @@ fn a_server_cannot_cheat_with_the_proof_of_a_conversation() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn ten_turns_are_proved_once_and_audited_one_by_one() {
     let home = decoder_home();
     let server = Server::start(&home, &PATIENT);
@@ -318,6 +319,7 @@ fn ten_turns_are_proved_once_and_audited_one_by_one() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn sampled_turns_share_the_proof_only_with_top_k_or_top_p() {
     let home = decoder_home();
     let server = Server::start(&home, &PATIENT);
@@ -621,6 +623,7 @@ fn the_queue_limits_only_requests_that_need_a_proof() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_cluster_proves_the_same_conversation() {
     let home = decoder_home();
     let cluster = TestHome::empty();

@@ -56,6 +56,7 @@ fn move_template(home: &TestHome) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn suppressed_tokens_are_never_generated_and_the_earlier_id_stays_usable() {
     let home = checkpoint();
     register(&home, "plain", &[]).expect(0);
@@ -130,6 +131,7 @@ fn an_end_token_and_a_template_that_only_other_files_have_are_obeyed() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_published_model_that_was_misread_verifies_under_either_recipe() {
     let publisher = checkpoint();
     move_template(&publisher);

@@ -47,6 +47,7 @@ fn register_hidden_model(trees: &str) -> TestHome {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn hidden_weights_are_proved_locally_and_verified_with_only_the_registration() {
     let sandbox = register_hidden_model("separate");
     let prove = |extra_args: &[&str]| {
@@ -383,6 +384,7 @@ fn renewal_keeps_the_layer_groups_and_links_them() {
 const SECRET_PROMPT: &str = "The code is zebra";
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_hidden_text_is_revealed_only_with_its_opening() {
     let sandbox = register_hidden_model("groups");
     let prove = |extra_args: &[&str]| {
@@ -672,6 +674,7 @@ fn a_hidden_registration_does_not_identify_the_weights() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn hidden_models_with_biases_give_the_same_tokens_as_public_ones() {
     let sandbox = TestHome::empty();
     for (name, family) in [("gpt2", Family::Gpt2), ("qwen2", Family::Qwen2)] {
@@ -733,6 +736,7 @@ fn hidden_models_with_biases_give_the_same_tokens_as_public_ones() {
 /// While no node is proving, only one permit is reserved, however often and for whichever answers
 /// the job is retried. No two batches share a permit.
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn serve_neither_wastes_permits_nor_uses_one_twice() {
     let sandbox = TestHome::empty();
     write_checkpoint(&sandbox, "source", Family::Llama);

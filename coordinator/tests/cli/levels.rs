@@ -270,6 +270,7 @@ fn the_default_level_answers_as_release_0_2_1_unless_a_request_names_another() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn level_0_2_0_has_grammar_1_and_fills_the_folder_of_proofs() {
     let home = scripted_home();
     home.write(

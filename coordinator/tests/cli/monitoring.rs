@@ -79,6 +79,7 @@ fn missing_metrics(metrics: &str) -> Vec<&'static str> {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn sizes_owners_unfit_nodes_cancellations_and_timelines_are_reported() {
     let home = TestHome::with_toy();
     let coordinator = start_coordinator_with(&home, "");

@@ -50,6 +50,7 @@ fn submit_waiting_job(home: &TestHome, address: &str) -> Running {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_backup_restores_models_and_proofs_but_no_revoked_credential() {
     let home = TestHome::with_toy();
     let mut machine = Replica::new(STATE);

@@ -125,6 +125,7 @@ fn new_registrations_have_a_unique_output_and_existing_names_keep_their_format()
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_killed_registration_resumes_without_redoing_finished_layers() {
     let sandbox = TestHome::empty();
     write_checkpoint(

@@ -76,6 +76,7 @@ fn proofs_reach_110_bits_in_every_mode() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn proofs_reach_128_bits_with_the_same_bytes_on_a_cluster() {
     // The stored proof has separate trees.
     let sandbox = home_with_toy("128", "separate");
@@ -97,6 +98,7 @@ fn proofs_reach_128_bits_with_the_same_bytes_on_a_cluster() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn hidden_weights_are_stretched_in_proofs_and_links() {
     let sandbox = TestHome::empty();
     // Rows of this length need stretching for 110 bits, which grinds far less than 128.

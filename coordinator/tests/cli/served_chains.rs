@@ -190,6 +190,7 @@ fn strict_and_sampled_steps_cost_their_new_tokens_and_released_clients_get_forma
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_chain_on_a_cluster_outlives_a_node_a_leader_and_the_server() {
     let mut cluster = Cluster::start(3, "auto", "");
     cluster.add_nodes(2, None);

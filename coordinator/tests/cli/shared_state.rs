@@ -98,6 +98,7 @@ fn is_proving(server: &Server) -> bool {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn an_agents_chain_crosses_servers_and_outlives_each_of_them_with_its_disk() {
     let Some(site) = Site::new(grouped_home()) else {
         return;
@@ -224,6 +225,7 @@ fn a_single_servers_folder_moves_into_the_bucket_and_is_erased_there_without_an_
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn servers_share_keys_quotas_demands_and_stored_responses_and_refuse_without_the_bucket() {
     let Some(mut site) = Site::new(crate::agents::scripted_home()) else {
         return;
@@ -270,6 +272,10 @@ fn servers_share_keys_quotas_demands_and_stored_responses_and_refuse_without_the
         }
     };
     wait_for_status([&a, &b], "/v1/models", &[], 401);
+    // The quota is written after the key, so a server may learn of it one reload later.
+    wait_until("the quota is known", || {
+        (b.get("/v1/usage", &[&bearer]).json()["monthly_tokens"] == 3).then_some(())
+    });
     let tokens = a.post(COMPLETIONS, &[&bearer], &plain).json()["usage"]["total_tokens"].take();
     assert_eq!(b.get("/v1/usage", &[&bearer]).json()["tokens"], tokens);
     let refusal = b.post(COMPLETIONS, &[&bearer], &plain);

@@ -208,6 +208,7 @@ fn old_spellings_are_accepted_but_not_listed() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn moved_commands_behave_the_same_under_their_released_names() {
     let sandbox = TestHome::empty();
     let mut count = 0;
@@ -235,6 +236,7 @@ fn moved_commands_behave_the_same_under_their_released_names() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn hidden_flags_accept_their_released_values_but_are_not_listed() {
     let sandbox = TestHome::empty();
     let released = released_lines();

@@ -29,6 +29,7 @@ fn prove(home: &TestHome, args: &str, variables: &[(&str, &str)]) -> Vec<f64> {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn prove_multiplies_once_if_it_has_memory_or_disk() {
     let home = registrar_home();
     assert_eq!(prove(&home, "", &[NO_DISK]), [1.0; 5]);
@@ -46,6 +47,7 @@ fn prove_multiplies_once_if_it_has_memory_or_disk() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn products_of_hidden_weights_are_cached_but_never_spilled() {
     let home = register_source_with(decoder_source(3), &["--hidden"]);
     assert_eq!(prove(&home, "--hide prompt", &[]), [1.0; 5]);
@@ -157,6 +159,7 @@ fn layer_columns(node: SocketAddr, source: &str) -> [u64; 4] {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_node_multiplies_once_and_shows_nobody_what_another_credential_has_generated() {
     let registrar = registrar_home();
     let metrics = obelysk_test_support::free_address();

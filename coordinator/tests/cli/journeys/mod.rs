@@ -119,8 +119,10 @@ macro_rules! journeys {
 journeys! {
     #[ignore = "long: Poseidon hashes slowly"]
     local_poseidon:      OneProcess                                      DefaultLevel Standard Cpu Greedy   Plain  Experts Poseidon Ungrouped Conversation;
+    #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
     local_sampled:       OneProcess                                      NewestLevel  Standard Cpu Sampled  Plain  Experts Blake2s  Ungrouped Conversation;
     local_upstream:      OneProcess                                      DefaultLevel Standard Cpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn;
+    #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
     local_fine:          OneProcess                                      NewestLevel  Fine     Cpu Sampled  Plain  Hybrid  Blake2s  Grouped   OneTurn;
     #[ignore = "long: the stand-in GPU interprets several proofs"]
     local_gpu:           OneProcess                                      DefaultLevel Standard Gpu Greedy   Hidden Experts Blake2s  Grouped   Conversation;
@@ -128,9 +130,11 @@ journeys! {
     registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder DefaultLevel Standard Cpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn      Detached;
     #[ignore = "long: the stand-in GPU interprets several proofs"]
     registered_gpu:      OneCoordinator    ClusterRegistered Quic Folder DefaultLevel Standard Gpu Sampled  Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
+    #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
     registered_upstream: OneCoordinator    ClusterRegistered Tcp  Bucket DefaultLevel Fine     Cpu Upstream Plain  Experts Blake2s  Grouped   Conversation Detached;
     #[ignore = "long: proves without layer groups"]
     pushed_upstream:     OneCoordinator    Pushed            Quic Folder DefaultLevel Standard Cpu Upstream Plain  Dense   Blake2s  Ungrouped Conversation Attached;
+    #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
     pushed_fine:         OneCoordinator    Pushed            Quic Folder DefaultLevel Fine     Cpu Greedy   Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
     pushed_hidden:       OneCoordinator    Pushed            Tcp  Bucket DefaultLevel Standard Cpu Greedy   Hidden Dense   Blake2s  Grouped   OneTurn      Attached;
     #[ignore = "long: the tests of served chains have three coordinators too"]
@@ -181,6 +185,7 @@ fn every_pair_is_covered() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn impossible_pairs_are_refused_at_the_start_with_the_reason() {
     for (pair, reason) in REFUSED {
         let message = steps::refusal(pair);

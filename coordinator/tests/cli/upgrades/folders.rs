@@ -25,6 +25,7 @@ fn receive_proof(verifier: &TestHome, release: &str, options: &str) -> String {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_registered_folder_verifies_the_pinned_id_of_each_release() {
     let (home, own_id) = home_with_model(UNSET, "");
     let verify = |options: &str| run(&home, UNSET, &format!("verify p.obk --model {options}"));

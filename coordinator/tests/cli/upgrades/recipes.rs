@@ -122,6 +122,7 @@ fn a_running_server_has_recorded_the_defaults_of_its_new_home_folder() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_name_that_the_user_registered_needs_a_pinned_id_for_another_recipe() {
     let old_proof = User::new().prove(OLD, "smollm2");
     let owner = User::new();
