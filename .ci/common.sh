@@ -34,6 +34,11 @@ cargo_options=(--features heavy-tests)
 # Builds the tests, the binary and the examples.
 build() { cargo test --locked --workspace "${cargo_options[@]}" --no-run; }
 
+# Prints the path of the verifier's shared library, which `build` has built. Cargo keeps one for each set of options.
+verifier_library() {
+    find "$PWD/target/debug/build/obelysk-verify" -name libobelysk_verify.so -printf '%T@ %p\n' | sort -n | tail -1 | cut -d' ' -f2-
+}
+
 # Builds, and meanwhile installs the tools and peers that tests use if they find them.
 prepare() {
     rm -rf "$EXPORT_FORGERIES" "$EXPORT_GADGETS" "$EXPORT_SAMPLING_GATES"

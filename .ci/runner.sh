@@ -8,7 +8,7 @@ tier=$1 name=${2##*/}
 shift
 
 # Documentation tests do not take the test harness's options.
-[[ $1 == */deps/* ]] || exec "$@"
+[[ $1 == */build/*/out/* ]] || exec "$@"
 
 if [[ $tier != default ]]; then
     names=$("$@" --list --ignored | sed -n 's/: test$//p')

@@ -34,7 +34,7 @@ restore_cache() {
 # Deletes the test programs in a folder that contain paths of this clone. Cargo would not rebuild them in another one.
 delete_programs_with_paths() {
     local inputs
-    grep --files-with-matches -E '^# env-dep:CARGO_(MANIFEST_DIR|TARGET_TMPDIR|BIN_EXE_)' "$1"/*.d |
+    grep --files-with-matches -E '^# env-dep:CARGO_(MANIFEST_DIR|TARGET_TMPDIR|BIN_EXE_)' "$1"/obelysk*/*/out/*.d |
         while read -r inputs; do rm -f "${inputs%.d}"; done
 }
 
@@ -45,8 +45,8 @@ save_cache() {
     [[ -n $cache ]] && ((free >= 20)) || { echo "not cached: that needs a cache folder and 20 GiB of free disk ($free GiB are free)"; return 0; }
     # sources.json is written last, and marks the cache as complete.
     rm -rf "$cache" && mkdir -p "$cache/target" &&
-        (cd target && cp -a --parents debug/{.fingerprint,build,deps,examples} tmp/*kernels-* "$cache/target") &&
-        delete_programs_with_paths "$cache/target/debug/deps" &&
+        (cd target && cp -a --parents debug/build tmp/*kernels-* "$cache/target") &&
+        delete_programs_with_paths "$cache/target/debug/build" &&
         python3 .ci/source_times.py save "$cache/sources.json" && du -sh "$cache" || rm -rf "$cache"
 }
 
@@ -64,7 +64,7 @@ weights() {
 
 # Installs trl for its copies of published chat templates. It is never imported, so it needs no dependencies.
 chat_templates() {
-    local version=1.20.0
+    local version=1.21.1
     [[ -d $ci/trl/trl-$version.dist-info ]] && return
     rm -rf "$ci/trl"
     python3 -m pip install --only-binary :all: --quiet --retries 5 --timeout 60 --no-deps --no-compile --target "$ci/trl" "trl==$version"

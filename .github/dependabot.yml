@@ -10,11 +10,18 @@ updates:
     groups:
       compatible:
         update-types: [minor, patch]
-    # Cargo.toml pins these exactly, so they are updated by hand.
+    # Cargo.toml pins these or says why they are held, so they are updated by hand.
     ignore:
       - dependency-name: anamnesis
       - dependency-name: cudarc
       - dependency-name: stwo
+      - dependency-name: tokenizers
+      - dependency-name: prometheus-client
+        versions: [">=0.26"]
+      - dependency-name: smallvec
+        versions: [">=2"]
+      - dependency-name: toml
+        versions: [">=0.10"]
 
   - package-ecosystem: github-actions
     directories: [/, /.github/actions/setup]

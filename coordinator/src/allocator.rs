@@ -4,6 +4,7 @@
 use std::alloc::{GlobalAlloc, Layout};
 use std::io::Write as _;
 
+use libmimalloc_sys::{mi_free, mi_realloc_aligned};
 use mimalloc::MiMalloc;
 
 /// mimalloc, with a report of every failed allocation.
@@ -41,7 +42,8 @@ fn reported(pointer: *mut u8, bytes: usize) -> *mut u8 {
 }
 
 // SAFETY: every call goes to mimalloc with at least the requested alignment, and returns its result
-// unchanged. mimalloc frees and resizes a block by its address alone. The report does not unwind.
+// unchanged. `mi_free` and `mi_realloc_aligned` know a block by its address alone, whereas `MiMalloc`
+// would rely on the layout, which `unpadded` changes. The report does not unwind.
 #[expect(unsafe_code, reason = "an allocator has no safe interface")]
 unsafe impl GlobalAlloc for ReportingAllocator {
     #[inline]
@@ -64,17 +66,16 @@ unsafe impl GlobalAlloc for ReportingAllocator {
 
     #[inline]
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
-        // SAFETY: the caller has the same obligations.
-        reported(
-            unsafe { MiMalloc.realloc(pointer, unpadded(layout, bytes), bytes) },
-            bytes,
-        )
+        let alignment = unpadded(layout, bytes).align();
+        // SAFETY: the caller passes a live block of this allocator.
+        let resized = unsafe { mi_realloc_aligned(pointer.cast(), bytes, alignment) };
+        reported(resized.cast(), bytes)
     }
 
     #[inline]
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        // SAFETY: the caller has the same obligations.
-        unsafe { MiMalloc.dealloc(pointer, unpadded(layout, layout.size())) }
+    unsafe fn dealloc(&self, pointer: *mut u8, _: Layout) {
+        // SAFETY: the caller passes a live block of this allocator.
+        unsafe { mi_free(pointer.cast()) }
     }
 }
 

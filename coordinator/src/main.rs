@@ -5,6 +5,12 @@ mod allocator;
 mod cli;
 mod freed_memory;
 
+use core::ffi::c_long;
+use libmimalloc_sys::{
+    mi_option_arena_max_object_size, mi_option_arena_purge_immediate_size,
+    mi_option_arena_purge_min_size, mi_option_arena_reserve, mi_option_purge_delay,
+    mi_option_remap_threshold, mi_option_t,
+};
 use obelysk_cuda::gpu::nccl;
 
 // Proving allocates and frees buffers of hundreds of megabytes. The system allocator returns each
@@ -13,27 +19,26 @@ use obelysk_cuda::gpu::nccl;
 #[global_allocator]
 static ALLOCATOR: allocator::ReportingAllocator = allocator::ReportingAllocator;
 
-/// `mi_option_purge_delay` of mimalloc.h: milliseconds before freed memory goes back to the kernel;
-/// 10 by default.
-const PURGE_DELAY_OPTION: libmimalloc_sys::mi_option_t = 15;
-/// The purge delay while [`freed_memory`] decides instead: a day. A negative delay would also
-/// disable [`release_freed_memory`].
-const WATCHED_PURGE_DELAY_MS: core::ffi::c_long = 86_400_000;
+/// Milliseconds before freed memory goes back to the kernel, while [`freed_memory`] decides instead:
+/// a day. A negative delay would also disable [`release_freed_memory`].
+const WATCHED_PURGE_DELAY_MS: c_long = 86_400_000;
 /// The purge delay without that thread.
-const PURGE_DELAY_MS: core::ffi::c_long = freed_memory::INTERVAL.as_millis() as _;
-/// `mi_option_arena_max_object_size` of mimalloc.h, in KiB, and its default. Larger allocations are
-/// mapped individually.
-const ARENA_MAX_OBJECT_SIZE_OPTION: libmimalloc_sys::mi_option_t = 45;
-const DEFAULT_ARENA_MAX_OBJECT_KIB: core::ffi::c_long = 2 << 20;
-/// `mi_option_arena_reserve`, in KiB, and its default: the step in which the allocator reserves
-/// address space.
-const ARENA_RESERVE_OPTION: libmimalloc_sys::mi_option_t = 23;
-const DEFAULT_ARENA_RESERVE_KIB: core::ffi::c_long = 1 << 20;
+const PURGE_DELAY_MS: c_long = freed_memory::INTERVAL.as_millis() as _;
+/// The default of `mi_option_arena_max_object_size`. Larger allocations are mapped individually.
+const DEFAULT_ARENA_MAX_OBJECT_KIB: c_long = 2 << 20;
+/// The default of `mi_option_arena_reserve`: the step in which the allocator reserves address space.
+const DEFAULT_ARENA_RESERVE_KIB: c_long = 1 << 20;
 /// The options that are scaled down for a node with little memory, with their defaults.
-const MEMORY_SCALED_OPTIONS: [(libmimalloc_sys::mi_option_t, core::ffi::c_long); 2] = [
-    (ARENA_MAX_OBJECT_SIZE_OPTION, DEFAULT_ARENA_MAX_OBJECT_KIB),
-    (ARENA_RESERVE_OPTION, DEFAULT_ARENA_RESERVE_KIB),
+const MEMORY_SCALED_OPTIONS: [(mi_option_t, c_long); 2] = [
+    (
+        mi_option_arena_max_object_size,
+        DEFAULT_ARENA_MAX_OBJECT_KIB,
+    ),
+    (mi_option_arena_reserve, DEFAULT_ARENA_RESERVE_KIB),
 ];
+/// The smallest range that the allocator can return to the kernel. By default it waits for a whole
+/// huge page.
+const SLICE_KIB: c_long = 64;
 /// An allocation is large if it exceeds the node's memory divided by this number.
 const LARGE_ALLOCATION_DIVISOR: usize = 64;
 /// The size from which every allocation is large under `RLIMIT_DATA` or `RLIMIT_AS`. The allocator
@@ -43,11 +48,13 @@ const LARGE_BYTES_UNDER_LIMIT: usize = 16 << 20;
 
 fn main() -> std::process::ExitCode {
     configure_nccl();
-    set_purge_delay(if freed_memory::watch(release_freed_memory) {
+    retain_large_buffers();
+    let purge_delay_ms = if freed_memory::watch(release_freed_memory) {
         WATCHED_PURGE_DELAY_MS
     } else {
         PURGE_DELAY_MS
-    });
+    };
+    set_allocator_option(mi_option_purge_delay, purge_delay_ms);
     obelysk_node::machine::release_memory_with(release_freed_memory);
     cli::main()
 }
@@ -65,10 +72,18 @@ fn configure_nccl() {
     }
 }
 
+/// Makes the allocator treat large buffers like small ones. By default it returns a freed one to the
+/// kernel at once, and moves a growing one to a mapping of twice its size, which `RLIMIT_AS` counts.
+fn retain_large_buffers() {
+    set_allocator_option(mi_option_arena_purge_immediate_size, c_long::MAX / 1024);
+    set_allocator_option(mi_option_remap_threshold, 0);
+}
+
 /// Makes the allocator return freed memory to the kernel immediately. Otherwise, a coordinator's
 /// freed buffers of many different sizes would accumulate.
 fn release_memory_at_once() {
-    set_purge_delay(0);
+    set_allocator_option(mi_option_purge_delay, 0);
+    set_allocator_option(mi_option_arena_purge_min_size, SLICE_KIB);
     #[cfg(target_os = "linux")]
     disable_huge_pages();
 }
@@ -92,11 +107,10 @@ fn disable_huge_pages() {
 }
 
 #[expect(unsafe_code, reason = "the allocator's options have no safe interface")]
-fn set_purge_delay(milliseconds: core::ffi::c_long) {
-    // SAFETY: the call stores one integer in the allocator's table of options; the index is that of
-    // an option in both versions of mimalloc that the crate builds. The only other thread so far
-    // is that of `freed_memory`, which reads the option after its first sleep.
-    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY_OPTION, milliseconds) }
+fn set_allocator_option(option: mi_option_t, value: c_long) {
+    // SAFETY: the call stores one integer in the allocator's table of options. The only other
+    // thread so far is that of `freed_memory`, which reads options after its first sleep.
+    unsafe { libmimalloc_sys::mi_option_set(option, value) }
 }
 
 /// Makes the allocator return freed allocations to the kernel if they are large relative to a
@@ -110,40 +124,30 @@ fn fit_allocator_to(memory_bytes: usize) {
     if obelysk_node::machine::has_address_space_limit() {
         large_bytes = large_bytes.min(LARGE_BYTES_UNDER_LIMIT);
     }
-    let limit_kib =
-        core::ffi::c_long::try_from(large_bytes / 1024).unwrap_or(core::ffi::c_long::MAX);
+    let limit_kib = c_long::try_from(large_bytes / 1024).unwrap_or(c_long::MAX);
     for (option, default_kib) in MEMORY_SCALED_OPTIONS {
-        // SAFETY: the calls read and store one integer in the allocator's table of options, and
-        // ignore an out-of-range index. Finding the default value shows that this version of
-        // mimalloc has the option at this index and that the user has not set it. The only other
-        // thread so far is that of `freed_memory`, which sleeps.
-        unsafe {
-            if libmimalloc_sys::mi_option_get(option) == default_kib {
-                libmimalloc_sys::mi_option_set(option, limit_kib.min(default_kib));
-            }
+        // SAFETY: the call reads one integer of the allocator's table of options.
+        let is_set_by_user = unsafe { libmimalloc_sys::mi_option_get(option) } != default_kib;
+        if !is_set_by_user {
+            set_allocator_option(option, limit_kib.min(default_kib));
         }
     }
 }
 
 /// Gives freed memory back to the kernel now, without waiting for the purge delay.
-#[expect(
-    unsafe_code,
-    reason = "the allocator's collection has no safe interface"
-)]
 fn release_freed_memory() {
-    // SAFETY: any thread may call this at any time; it touches only memory that is free.
-    unsafe { libmimalloc_sys::mi_collect(true) }
+    mimalloc::collect(true);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Detects a mimalloc upgrade that renumbers an option, which would silently disable
+    /// Detects a mimalloc upgrade that changes a default, which would silently disable
     /// [`fit_allocator_to`].
     #[test]
     #[expect(unsafe_code, reason = "the allocator's options have no safe interface")]
-    fn mimalloc_option_indices_are_as_expected() {
+    fn mimalloc_defaults_are_as_expected() {
         for (option, default_kib) in MEMORY_SCALED_OPTIONS {
             // SAFETY: the call reads one integer of the allocator's table of options.
             assert_eq!(

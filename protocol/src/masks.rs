@@ -164,7 +164,9 @@ impl Key {
     fn hash_block(&self, stream: Stream, index: u64, attempt: u32) -> [u32; BLOCK] {
         let mut bytes = [0u8; 20];
         for (out, word) in bytes
-            .chunks_exact_mut(4)
+            .as_chunks_mut::<4>()
+            .0
+            .iter_mut()
             .zip(Self::message(stream, index, attempt))
         {
             out.copy_from_slice(&word.to_le_bytes());
@@ -174,8 +176,8 @@ impl Key {
             .personal(&SYMBOL_PERSONAL)
             .hash(&bytes);
         let mut out = [0; BLOCK];
-        for (out, word) in out.iter_mut().zip(hash.as_bytes().chunks_exact(4)) {
-            *out = u32::from_le_bytes([word[0], word[1], word[2], word[3]]) & P;
+        for (out, word) in out.iter_mut().zip(hash.as_bytes().as_chunks::<4>().0) {
+            *out = u32::from_le_bytes(*word) & P;
         }
         out
     }

@@ -272,7 +272,12 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         let code = code_shape(&self.registered.descriptor);
         let mask_column = circuit.columns.len();
         let circuit = add_mask_column(&self.registered.into(), circuit);
-        let pads = random[1].chunks_exact(4).map(qm31_from_cells).collect();
+        let pads = random[1]
+            .as_chunks::<4>()
+            .0
+            .iter()
+            .map(qm31_from_cells)
+            .collect();
         // The random rows go after the committed columns and before the rows of the sums, which are
         // uncommitted columns that the product sumcheck proves.
         columns.splice(mask_column..mask_column, random);

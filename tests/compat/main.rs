@@ -43,10 +43,7 @@ fn frozen_releases_are_unchanged() {
             .map(|line| line.split_once("  ").expect("a digest and a file"))
         {
             let file = release.join(file);
-            let found = format!(
-                "{:x}",
-                Sha256::digest(fs::read(&file).expect("a frozen file"))
-            );
+            let found = hex::encode(Sha256::digest(fs::read(&file).expect("a frozen file")));
             assert_eq!(
                 found,
                 digest,

@@ -76,7 +76,12 @@ impl FalseRoot {
         let mut rounds = Vec::new();
         let mut point = Vec::new();
         for &z in &previous_claim.point {
-            eq_weights = eq_weights.chunks_exact(2).map(|p| p[0] + p[1]).collect();
+            eq_weights = eq_weights
+                .as_chunks::<2>()
+                .0
+                .iter()
+                .map(|p| p[0] + p[1])
+                .collect();
             let q = summand(&eq_weights, &parts, mu);
             let line = |x: i64| scale * ((ONE - z) + (z + z - ONE) * signed_ext(x));
             let values: Vec<QM31> = (0..4).map(|x| line(x as i64) * q[x]).collect();

@@ -137,7 +137,7 @@ impl State {
             self.reclaim_item(
                 &lease,
                 epoch,
-                Some(REASON).filter(|_| !lease.is_expired),
+                (!lease.is_expired).then_some(REASON),
                 effects,
             );
             effects.push(Effect::Revoke { node, epoch });

@@ -42,7 +42,6 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -469,7 +468,7 @@ pub fn load_tls(tls_cert: &Path, tls_key: &Path) -> Result<Option<TlsAcceptor>, 
     let certificates = certificates.map_err(|error| invalid("tls_cert", tls_cert, &error))?;
     let key = PrivateKeyDer::from_pem_file(tls_key)
         .map_err(|error| invalid("tls_key", tls_key, &error))?;
-    let server = ServerConfig::builder_with_provider(default_provider().into())
+    let server = ServerConfig::builder_with_provider(obelysk_net::crypto::provider().into())
         .with_safe_default_protocol_versions();
     let server = server.and_then(|server| {
         server

@@ -233,7 +233,7 @@ mod tests {
     #[test]
     fn roots_and_paths_match_an_independent_implementation() {
         let mut reference =
-            ct_merkle::mem_backed_tree::MemoryBackedTree::<sha2_next::Sha256, Vec<u8>>::new();
+            ct_merkle::mem_backed_tree::MemoryBackedTree::<sha2::Sha256, Vec<u8>>::new();
         let mut growing = Tree::default();
         assert_eq!(growing.root(), None);
         let mut leaves = Vec::new();

@@ -91,7 +91,7 @@ impl Event {
                     Digest::from_felt(&commitment1).ok()?,
                 ],
                 memos: Context::from_felts(context)?.memos,
-                index: Some(index.try_into().ok()?).filter(|_| no_outputs_flag == Felt::ZERO),
+                index: (no_outputs_flag == Felt::ZERO).then_some(index.try_into().ok()?),
             },
             ("Grown", &[size, root]) => Self::Grown {
                 size: size.try_into().ok()?,

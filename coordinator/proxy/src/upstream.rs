@@ -67,8 +67,7 @@ impl Upstream {
     /// Checks the URL and reads the key, without connecting.
     pub fn new(args: &ProxyArgs) -> Result<Self, StartError> {
         let url = read_url(&args.url)?;
-        // This fails only if a provider is installed already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        obelysk_net::crypto::install_provider();
         let mut builder = reqwest::Client::builder()
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)

@@ -117,7 +117,7 @@ impl Store {
             .set_cache_size(CACHE_BYTES)
             .set_check_integrity_on_open(true);
         let backend = redb::backends::FileBackend::new(file);
-        match backend.and_then(|backend| builder.create_with_backend(backend)) {
+        match builder.create_with_backend(backend) {
             Ok(database) => Ok(Self {
                 reserve: DiskReserve::new(path.parent().unwrap_or(&path)),
                 path,
@@ -197,11 +197,10 @@ impl Store {
                 decode_index_and_term(&bytes).map_err(|e| self.damaged(e))
             })?;
         let mut entries = Vec::new();
-        for row in read_transaction
+        let table = read_transaction
             .open_table(ENTRIES)
-            .and_then(|table| Ok(table.range(0..)?))
-            .map_err(|e| self.damaged(e))?
-        {
+            .map_err(|e| self.damaged(e))?;
+        for row in table.range(..).map_err(|e| self.damaged(e))? {
             let (index, bytes) = row.map_err(|e| self.damaged(e))?;
             let entry =
                 decode_entry(self.verify_checksum(bytes.value())?).map_err(|e| self.damaged(e))?;

@@ -83,6 +83,7 @@ impl Rpc {
             .port()
             .map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
         // If the application has already installed a crypto provider, that provider stays.
+        #[expect(deprecated, reason = "the same provider as in `obelysk_net::crypto`")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let mut http = reqwest::Client::builder();
         if let Some(proxy) = proxy {

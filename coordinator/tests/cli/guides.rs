@@ -113,7 +113,7 @@ fn steps(page: &Path) -> Vec<Step> {
     let text = std::fs::read_to_string(page).unwrap().replace("\\\n", "");
     let parts: Vec<&str> = text.split("```").collect();
     let mut steps: Vec<Step> = Vec::new();
-    for pair in parts.chunks_exact(2) {
+    for pair in parts.as_chunks::<2>().0 {
         let line_before = pair[0].trim_end().lines().last().unwrap_or_default();
         let mut lines = pair[1].lines().map(str::trim);
         let prompt = match lines.next() {

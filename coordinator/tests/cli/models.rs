@@ -288,7 +288,7 @@ fn mock_tls_hub() -> (String, String) {
         rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("certificate");
     let key = rustls::pki_types::PrivateKeyDer::try_from(self_signed.signing_key.serialize_der())
         .expect("key");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(obelysk_net::crypto::provider());
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("versions");

@@ -436,9 +436,8 @@ fn there_is_no_fallback_when_a_store_refuses_or_corrupts_an_upload() {
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(
         certified.signing_key.serialize_der(),
     ));
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(
-        rustls::crypto::ring::default_provider(),
-    ));
+    let config =
+        rustls::ServerConfig::builder_with_provider(Arc::new(obelysk_net::crypto::provider()));
     let config = config
         .with_safe_default_protocol_versions()
         .expect("versions")

@@ -89,7 +89,7 @@ impl Destination for MockDestination {
             self.responses.acquire().await.expect("open").forget();
             let deferral =
                 self.deferrals
-                    .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |remaining| {
+                    .try_update(Ordering::SeqCst, Ordering::SeqCst, |remaining| {
                         remaining.checked_sub(1)
                     });
             if deferral.is_ok() {

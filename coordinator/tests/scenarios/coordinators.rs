@@ -91,8 +91,8 @@ fn losing_the_leader_does_not_change_the_proof() {
 
     let mut client = cluster.submit();
     cluster.wait_for_accepted(6);
-    for coordinator in 0..3 {
-        cluster.coordinators[coordinator].signal("-KILL");
+    for coordinator in &cluster.coordinators {
+        coordinator.signal("-KILL");
     }
     Fleet::assert_still_running(&mut client);
     std::thread::sleep(Duration::from_secs(1));

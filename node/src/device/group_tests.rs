@@ -18,7 +18,7 @@ use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::draw_seed;
 use obelysk_shard::registration::{Codewords, register_with_codewords};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// Few queries and bits of grinding, so that the emulated devices finish quickly.
 const SECURITY: SecurityParams = SecurityParams {
@@ -31,13 +31,6 @@ const SECURITY: SecurityParams = SecurityParams {
 const LAYER: u32 = 1;
 
 type TestEngine = DeviceEngine<NodeSuite, Host>;
-
-/// Returns the folder in which the integration tests cache compiled kernels. Cargo does not set
-/// `CARGO_TARGET_TMPDIR` for unit tests, whose program is in `target/PROFILE/deps`.
-fn kernel_cache() -> PathBuf {
-    let program = std::env::current_exe().unwrap();
-    program.ancestors().nth(3).unwrap().join("tmp")
-}
 
 /// Returns an engine on these devices that shards everything, or on the CPU if there are none.
 fn engine(devices: Vec<Host>, models: &[ModelFolder]) -> TestEngine {
@@ -197,7 +190,10 @@ fn assert_hidden_weights_use_the_first_gpu(group: &TestEngine, dir: &Path) {
 #[test]
 fn a_group_gives_the_outputs_of_the_cpu() {
     let [public, hidden] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let Some(device) = emulated_device(&kernel_cache(), obelysk_cuda::source::text()) else {
+    let Some(device) = emulated_device(
+        &obelysk_test_support::target_tmp(),
+        obelysk_cuda::source::text(),
+    ) else {
         return;
     };
     let group = engine(device.linked_devices(2, usize::MAX), &[]);
@@ -241,7 +237,7 @@ fn an_invalid_proof_of_hidden_weights_never_leaves_the_node() {
         "add_node(sums[0], weight, at1);",
     );
     assert_ne!(faulty, sound);
-    let Some(device) = emulated_device(&kernel_cache(), &faulty) else {
+    let Some(device) = emulated_device(&obelysk_test_support::target_tmp(), &faulty) else {
         return;
     };
     let (folder, spec) = hidden_job(dir.path());

@@ -3,7 +3,6 @@
 
 use std::str::FromStr;
 
-use obelysk_net::transport::rustls;
 use reqwest::{Client, RequestBuilder, StatusCode};
 use serde::Deserialize;
 
@@ -68,8 +67,7 @@ struct AzureEvent {
 impl MetadataService {
     /// Prepares to ask the service at `url`, or at its usual address if that is empty.
     pub(super) fn new(cloud: Cloud, url: &str) -> Result<Self, NoticeError> {
-        // The client needs a provider even for plain HTTP. One that is installed already stays.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        obelysk_net::crypto::install_provider();
         // A proxy would reach its own machine's service, not this one's.
         let builder = Client::builder().no_proxy().tls_certs_only([]);
         let url = if url.is_empty() { METADATA_URL } else { url };

@@ -12,6 +12,8 @@ pub mod address;
 pub mod backoff;
 mod compat;
 #[doc(hidden)]
+pub mod crypto;
+#[doc(hidden)]
 pub mod disk_reserve;
 pub mod engine;
 pub mod error;

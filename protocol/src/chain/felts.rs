@@ -70,7 +70,7 @@ impl Packing {
             }
         }
         let mut bytes = [0u8; 32];
-        for (chunk, limb) in bytes.chunks_exact_mut(8).zip(limbs) {
+        for (chunk, limb) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(limbs) {
             chunk.copy_from_slice(&limb.to_le_bytes());
         }
         Felt::from_bytes_le(&bytes)
@@ -211,8 +211,10 @@ impl<'a> Felts<'a> {
     pub fn extension(&mut self, n: usize) -> Result<Vec<QM31>, ReadError> {
         let coordinates = self.symbols(n.saturating_mul(4))?;
         Ok(coordinates
-            .chunks_exact(4)
-            .map(|c| QM31::from_m31_array([c[0], c[1], c[2], c[3]]))
+            .as_chunks::<4>()
+            .0
+            .iter()
+            .map(|c| QM31::from_m31_array(*c))
             .collect())
     }
 

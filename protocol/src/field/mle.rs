@@ -73,7 +73,9 @@ pub fn lt_mle<E: Element>(bound: usize, z: &[E]) -> E {
 /// Binds the lowest variable: `out[i] = (1 - r) v[2i] + r v[2i+1]`.
 #[must_use]
 pub fn fold(v: &[QM31], r: QM31) -> Vec<QM31> {
-    v.chunks_exact(2)
+    v.as_chunks::<2>()
+        .0
+        .iter()
         .map(|p| p[0] + multiply(r, p[1] - p[0]))
         .collect()
 }

@@ -67,8 +67,8 @@ pub fn to_bytes(v: QM31) -> [u8; QM31_BYTES] {
 #[must_use]
 pub fn from_bytes(bytes: &[u8; QM31_BYTES]) -> Option<QM31> {
     let mut c = [M31::from_u32_unchecked(0); 4];
-    for (v, b) in c.iter_mut().zip(bytes.chunks_exact(4)) {
-        let raw = u32::from_le_bytes([b[0], b[1], b[2], b[3]]);
+    for (v, b) in c.iter_mut().zip(bytes.as_chunks::<4>().0) {
+        let raw = u32::from_le_bytes(*b);
         if raw >= P {
             return None;
         }

@@ -231,8 +231,8 @@ impl<S: HashSuite> WordStream<S> {
     fn next_word(&mut self) -> u32 {
         if self.used == S::UNIFORM_BYTES / 4 {
             let h = S::uniform(&S::stream(&self.seed, self.counter));
-            for (w, b) in self.words.iter_mut().zip(h.chunks_exact(4)) {
-                *w = u32::from_le_bytes([b[0], b[1], b[2], b[3]]);
+            for (w, b) in self.words.iter_mut().zip(h.as_chunks::<4>().0) {
+                *w = u32::from_le_bytes(*b);
             }
             self.counter += 1;
             self.used = 0;

@@ -52,7 +52,12 @@ fn pack(bits: usize, values: impl IntoIterator<Item = u32>) -> Felt {
         }
     }
     let mut bytes = [0u8; 32];
-    for (out, limb) in bytes.chunks_exact_mut(8).zip(limbs.iter().rev()) {
+    for (out, limb) in bytes
+        .as_chunks_mut::<8>()
+        .0
+        .iter_mut()
+        .zip(limbs.iter().rev())
+    {
         out.copy_from_slice(&limb.to_be_bytes());
     }
     Felt::from_bytes_be(&bytes)

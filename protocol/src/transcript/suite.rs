@@ -132,7 +132,7 @@ pub trait HashSuite: Clone + Copy + Default + std::fmt::Debug + Send + Sync + 's
     fn packed_part(symbols: &[M31]) -> Digest {
         debug_assert!(symbols.len() <= 8);
         let mut part = Digest::default();
-        for (bytes, symbol) in part.chunks_exact_mut(4).zip(symbols) {
+        for (bytes, symbol) in part.as_chunks_mut::<4>().0.iter_mut().zip(symbols) {
             bytes.copy_from_slice(&symbol.0.to_le_bytes());
         }
         part

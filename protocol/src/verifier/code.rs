@@ -121,7 +121,9 @@ impl CodeDomain {
         for &alpha in alphas {
             let (current, later) = remaining_inverses.split_at(word.len() / 2);
             word = word
-                .chunks_exact(2)
+                .as_chunks::<2>()
+                .0
+                .iter()
                 .zip(current)
                 .map(|(p, &t_inv)| fold_pair(p[0], p[1], t_inv, alpha))
                 .collect();
@@ -271,7 +273,9 @@ mod tests {
         for round in 0..h {
             let alpha = QM31::from_u32_unchecked(round + 9, 4, 3, 2);
             let folded: Vec<QM31> = message
-                .chunks_exact(2)
+                .as_chunks::<2>()
+                .0
+                .iter()
                 .map(|p| (ONE - alpha) * p[0] + alpha * p[1])
                 .collect();
             for i in 0..1usize << (h + b - round - 1) {
@@ -354,7 +358,9 @@ mod tests {
         for round in 0..3 {
             let alpha = QM31::from_u32_unchecked(round + 9, 4, 3, 2);
             let folded: Vec<QM31> = message
-                .chunks_exact(2)
+                .as_chunks::<2>()
+                .0
+                .iter()
                 .map(|p| (ONE - alpha) * p[0] + alpha * p[1])
                 .collect();
             for i in 0..1usize << (7 - round) {

@@ -134,15 +134,10 @@ impl Moments {
 #[inline(always)]
 pub(crate) fn dot(a: &[f32], b: &[f32]) -> f32 {
     let mut sums = [0f32; 8];
-    let a8 = a.chunks_exact(8);
-    let b8 = b.chunks_exact(8);
-    let remainder_sum: f32 = a8
-        .remainder()
-        .iter()
-        .zip(b8.remainder())
-        .map(|(a, b)| a * b)
-        .sum();
-    for (a, b) in a8.zip(b8) {
+    let (a8, a_rest) = a.as_chunks::<8>();
+    let (b8, b_rest) = b.as_chunks::<8>();
+    let remainder_sum: f32 = a_rest.iter().zip(b_rest).map(|(a, b)| a * b).sum();
+    for (a, b) in a8.iter().zip(b8) {
         for (s, (a, b)) in sums.iter_mut().zip(a.iter().zip(b)) {
             *s += a * b;
         }

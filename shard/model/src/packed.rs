@@ -514,7 +514,7 @@ mod tests {
             let mut x = Vec::new();
             let mut columns = vec![0; 512 * column_count];
             for k in inputs.clone() {
-                for column in columns.chunks_exact_mut(512) {
+                for column in columns.as_chunks_mut::<512>().0 {
                     column[k] = rng.range(-32_768, 32_767) as i16;
                     x.push(column[k]);
                 }

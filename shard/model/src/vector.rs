@@ -94,7 +94,7 @@ pub fn float_dots<const R: usize, const LANES: usize>(
         }
     }
     let rows = rows.map(|row| &row[..panel.len() / LANES]);
-    for (k, x) in panel.chunks_exact(LANES).enumerate() {
+    for (k, x) in panel.as_chunks::<LANES>().0.iter().enumerate() {
         for (sums, row) in sums.iter_mut().zip(rows) {
             let w = row[k];
             for (s, x) in sums.iter_mut().zip(x) {

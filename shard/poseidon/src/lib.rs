@@ -108,7 +108,9 @@ fn hash_level_with(instruction_set: InstructionSet, children: &[Digest]) -> Vec<
         .for_each(|(out, children)| {
             // Starknet's hash of two elements sets the third element of the state to 2.
             let mut states: Vec<State> = children
-                .chunks_exact(2)
+                .as_chunks::<2>()
+                .0
+                .iter()
                 .map(|pair| [from_digest(&pair[0]), from_digest(&pair[1]), from_u64(2)])
                 .collect();
             instruction_set.permute(&mut states);

@@ -77,7 +77,9 @@ impl<'a> Sumcheck<'a> {
             point[round] = draw(&rounds[round]);
             self.vertex_values = self
                 .vertex_values
-                .chunks_exact(2)
+                .as_chunks::<2>()
+                .0
+                .iter()
                 .map(|pair| line_at(&pair[0], &pair[1], point[round]))
                 .collect();
         }
@@ -106,7 +108,9 @@ impl<'a> Sumcheck<'a> {
                     .at(&line_at(&pair[0], &pair[1], M31::from(x).into()))
             };
             self.vertex_values
-                .chunks_exact(2)
+                .as_chunks::<2>()
+                .0
+                .iter()
                 .zip(&eq_weights)
                 .map(|(pair, &weight)| weight * evaluate(pair))
                 .sum()

@@ -267,15 +267,17 @@ impl SharedKeys {
             l,
             state,
             self.pads(registered, statement.input().tokens(), l)
-                .chunks_exact(4)
+                .as_chunks::<4>()
+                .0
+                .iter()
                 .map(qm31_from_cells),
         )
     }
 }
 
 /// Builds an extension-field element from four cells.
-pub(super) fn qm31_from_cells(cells: &[M31]) -> QM31 {
-    QM31::from_m31_array([cells[0], cells[1], cells[2], cells[3]])
+pub(super) fn qm31_from_cells(cells: &[M31; 4]) -> QM31 {
+    QM31::from_m31_array(*cells)
 }
 
 /// Evaluates the state after segment `l` and masks each value with the next pad from `pads`. Both

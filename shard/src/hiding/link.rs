@@ -11,7 +11,7 @@ use crate::prover::joint_tree::JointTreeBuilder;
 use crate::prover::masked::open_masked;
 use crate::prover::opening::{grind, open_oracle};
 use crate::registration::{RegisterError, code_shape, open_group_tree};
-use obelysk_protocol::field::{M31, QM31, eq_vector, mle_eval};
+use obelysk_protocol::field::{QM31, eq_vector, mle_eval};
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::hiding::max_pads;
@@ -43,9 +43,12 @@ pub fn link<S: HashSuite, B: Backend>(
     let key = new.secret.link(&old.registered.id());
     // Row 1 of the random rows holds the pads, the one-time masks of the values that are sent.
     let random = random_rows(backend, &key, code.h, &[]);
-    let qm31_from_cells =
-        |cells: &[M31]| QM31::from_m31_array([cells[0], cells[1], cells[2], cells[3]]);
-    let pads: Vec<QM31> = random[1].chunks_exact(4).map(qm31_from_cells).collect();
+    let pads: Vec<QM31> = random[1]
+        .as_chunks::<4>()
+        .0
+        .iter()
+        .map(super::keys::qm31_from_cells)
+        .collect();
     let mut random_commitment =
         new.commit_rows::<S>(backend.base(random.concat()), 1 + FRESH_ROWS, &key);
     let mut joint_trees = weight_trees(old)?

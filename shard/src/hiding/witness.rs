@@ -50,7 +50,12 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
                     return Ok(MaskedSegment {
                         columns: witness.columns,
                         values: self.commit_rows::<S>(witness.stacked, rows, key),
-                        pads: pads.chunks_exact(4).map(qm31_from_cells).collect(),
+                        pads: pads
+                            .as_chunks::<4>()
+                            .0
+                            .iter()
+                            .map(qm31_from_cells)
+                            .collect(),
                         input_state: input_state(),
                         output_state: witness.x.unwrap_or_else(|| edges.text_state()),
                     });

@@ -47,7 +47,13 @@ impl HostTree {
     /// Builds the inner levels by hashing one pair at a time.
     pub(crate) fn build_scalar<S: HashSuite>(leaves: Vec<Digest>) -> Self {
         Self::build(leaves, |below, parents| {
-            parents.extend(below.chunks_exact(2).map(|p| S::node(&p[0], &p[1])))
+            parents.extend(
+                below
+                    .as_chunks::<2>()
+                    .0
+                    .iter()
+                    .map(|p| S::node(&p[0], &p[1])),
+            )
         })
     }
 

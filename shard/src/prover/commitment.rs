@@ -525,11 +525,12 @@ impl RegisteredWords {
     #[must_use]
     pub fn leaves(&self, positions: &[usize]) -> Option<Vec<M31>> {
         let mmap = self.mmap.as_ref()?;
-        let symbol =
-            |b: &[u8]| M31::from_u32_unchecked(u32::from_le_bytes([b[0], b[1], b[2], b[3]]));
+        let symbol = |b: &[u8; 4]| M31::from_u32_unchecked(u32::from_le_bytes(*b));
         let leaf = |&i: &usize| {
             mmap[HEADER_BYTES + i * self.rows * 4..][..self.rows * 4]
-                .chunks_exact(4)
+                .as_chunks::<4>()
+                .0
+                .iter()
                 .map(symbol)
         };
         (self.layout == FileLayout::CodewordsAndTree)

@@ -179,7 +179,7 @@ fn slot_columns(v: &[QM31], rows: usize, slot_log: u32) -> Vec<Vec<QM31>> {
 fn row_poly(a: &[Vec<QM31>], w: &[Vec<QM31>]) -> RoundPoly<2> {
     let mut out = [ZERO; 2];
     for (a, w) in a.iter().zip(w) {
-        for (a, w) in a.chunks_exact(2).zip(w.chunks_exact(2)) {
+        for (a, w) in a.as_chunks::<2>().0.iter().zip(w.as_chunks::<2>().0) {
             out[0] += a[0] * w[0];
             out[1] += (a[1] + a[1] - a[0]) * (w[1] + w[1] - w[0]);
         }

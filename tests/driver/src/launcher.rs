@@ -98,15 +98,22 @@ impl StandIn {
     }
 }
 
-/// Returns the path of this crate's shared library, which cargo puts next to the test programs.
+/// Returns the path of this crate's shared library.
 ///
 /// # Panics
 /// If it is missing.
 #[must_use]
 pub fn library() -> PathBuf {
     let program = std::env::current_exe().expect("the test program's path");
-    let name = env!("CARGO_CRATE_NAME");
-    let library = program.with_file_name(format!("{DLL_PREFIX}{name}{DLL_SUFFIX}"));
-    assert!(library.exists(), "{} is missing", library.display());
-    library
+    // Cargo writes the program and the library to `build/PACKAGE/HASH/out`, with a hash for each set
+    // of options. It has just brought this test's library up to date, so the newest is not stale.
+    let packages = program.ancestors().nth(4).expect("cargo's build folder");
+    let builds = std::fs::read_dir(packages.join(env!("CARGO_PKG_NAME")));
+    let name = format!("{DLL_PREFIX}{}{DLL_SUFFIX}", env!("CARGO_CRATE_NAME"));
+    let libraries = builds.into_iter().flatten().filter_map(|build| {
+        let library = build.ok()?.path().join("out").join(&name);
+        Some((library.metadata().ok()?.modified().ok()?, library))
+    });
+    let (_, newest) = libraries.max().expect("the stand-in's shared library");
+    newest
 }

@@ -40,8 +40,7 @@ pub(super) fn retry_config() -> RetryConfig {
 /// Configures a client that follows no redirects. The default one would send the session token and
 /// the object on to any host.
 pub(super) fn client_builder() -> reqwest::ClientBuilder {
-    // An error only means that the same provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    obelysk_net::crypto::install_provider();
     reqwest::Client::builder()
         .redirect(reqwest::redirect::Policy::none())
         .user_agent(format!("obelysk/{}", obelysk_net::RELEASE))

@@ -10,7 +10,6 @@ use reqwest::{RequestBuilder, Response, StatusCode, Url};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::time::Duration;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 
 /// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,8 +53,7 @@ impl Client {
         if key.is_some_and(|key| key.is_empty() || !key.bytes().all(|b| b.is_ascii_graphic())) {
             return Err(UpstreamError::MalformedKey);
         }
-        // This fails only if a provider is installed already.
-        let _ = default_provider().install_default();
+        obelysk_net::crypto::install_provider();
         let mut builder = reqwest::Client::builder()
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())

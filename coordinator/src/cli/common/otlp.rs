@@ -68,7 +68,7 @@ impl Export {
 
 /// Posts queued spans in batches until the layer is dropped, warning once per outage.
 fn send(url: &str, inbox: &mpsc::Receiver<Record>) {
-    let agent: ureq::Agent = ureq::Agent::config_builder()
+    let agent: ureq::Agent = obelysk_model::fetch::client_config()
         .timeout_global(Some(PATIENCE))
         .build()
         .into();

@@ -3,18 +3,17 @@
 //! never trusted: a round's signature is always verified, whatever its source.
 
 use super::args::Randomness;
-use super::stores::root_certificates;
 use crate::cli::cluster::monitor::observe::format_timestamp;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::read_bounded;
 use crate::cli::common::output::Out;
 use obelysk_endpoint::audit::drand::{CHAIN, Round, first_after, published_unix_s};
 use obelysk_endpoint::checkpoint::{Checkpoint, LogKey};
+use obelysk_model::fetch::client_config;
 use obelysk_node::identity::unix_now;
 use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;
-use ureq::tls::TlsConfig;
 
 /// Timeout for a drand server's whole response, which is one line.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -132,10 +131,9 @@ fn fetch_signature(out: &Out, server: &str, round: u64) -> Result<String, Failur
         ),
     };
     // Do not follow redirects, so that only the named server is contacted.
-    let agent: ureq::Agent = ureq::Agent::config_builder()
+    let agent: ureq::Agent = client_config()
         .timeout_global(Some(TIMEOUT))
         .max_redirects(0)
-        .tls_config(TlsConfig::builder().root_certs(root_certificates()).build())
         .build()
         .into();
     let mut attempts = 1;

@@ -107,7 +107,7 @@ fn input_shape(args: &CostArgs, model: &Registered) -> Shape {
 
 /// Returns the gas of submitting the input in a compressed proof.
 fn compressed_gas(args: &CostArgs, model: &Registered) -> Result<u64, ChainError> {
-    let completion = Some(args.max_tokens).filter(|_| model.descriptor.generates());
+    let completion = model.descriptor.generates().then_some(args.max_tokens);
     let statement = Statement::of_lengths(model, args.prompt_tokens, completion, None);
     let statement = statement.map_err(|error| ChainError::Input(error.to_string()))?;
     compressed::estimate_gas(statement.header())

@@ -232,7 +232,9 @@ async fn check_false_contexts(verifier: &VerifierFixture, segment: &Segment, tra
         let hash = s.page_hashes.last_mut().expect("a page");
         let page = s.parts[RUNS - 1]
             .data
-            .chunks_exact_mut(PAGE_FELTS)
+            .as_chunks_mut::<PAGE_FELTS>()
+            .0
+            .iter_mut()
             .last()
             .expect("a page");
         assert_eq!(page[PAGE_FELTS - 1], Felt::ZERO);

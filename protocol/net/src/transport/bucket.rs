@@ -181,8 +181,7 @@ impl BucketClient {
 }
 
 fn build_client(builder: ClientBuilder) -> Option<Client> {
-    // If the application has already installed a crypto provider, that one stays in place.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    crate::crypto::install_provider();
     builder
         .connect_timeout(CONNECT_TIMEOUT)
         .redirect(reqwest::redirect::Policy::none())

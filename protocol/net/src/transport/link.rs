@@ -97,7 +97,7 @@ impl WindowReservation {
         let mut reserved = 0;
         // The window is needed twice, once for each direction.
         let above_minimum = 2 * wanted.saturating_sub(MIN_WINDOW);
-        let _ = budget.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |available| {
+        let _ = budget.try_update(Ordering::Relaxed, Ordering::Relaxed, |available| {
             reserved = above_minimum.min(available);
             Some(available - reserved)
         });

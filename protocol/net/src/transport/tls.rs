@@ -12,7 +12,7 @@ use std::time::Duration;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, ring as provider, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use rustls::server::{ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
@@ -119,8 +119,7 @@ impl ServerTls {
         key_pkcs8: &[u8],
     ) -> Result<Arc<CertifiedKey>, TransportError> {
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key_pkcs8));
-        let certified =
-            CertifiedKey::from_der(chain, key.clone_key(), &provider::default_provider());
+        let certified = CertifiedKey::from_der(chain, key.clone_key(), &crate::crypto::provider());
         certified
             .map(Arc::new)
             .map_err(|e| TransportError::Setup(e.to_string()))
@@ -251,7 +250,7 @@ pub(super) fn client_config(
     identity: Option<&ClientIdentity>,
 ) -> Result<ClientTls, TransportError> {
     let setup_error = |e: rustls::Error| TransportError::Setup(e.to_string());
-    let provider = Arc::new(provider::default_provider());
+    let provider = Arc::new(crate::crypto::provider());
     let rejection = CertificateRejection::default();
     let verifier = PinnedAuthority {
         pin,
@@ -302,7 +301,7 @@ pub(crate) fn is_valid_at(
 ) -> bool {
     let mut roots = RootCertStore::empty();
     let now = UnixTime::since_unix_epoch(Duration::from_secs(unix_s));
-    let provider = Arc::new(provider::default_provider());
+    let provider = Arc::new(crate::crypto::provider());
     roots.add(authority.clone().into_owned()).is_ok()
         && WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
             .build()
@@ -314,7 +313,7 @@ pub(super) fn server_config(
     audience: Audience,
 ) -> Result<QuicServerConfig, TransportError> {
     let setup_error = |e: String| TransportError::Setup(e);
-    let provider = Arc::new(provider::default_provider());
+    let provider = Arc::new(crate::crypto::provider());
     let mut roots = RootCertStore::empty();
     roots
         .add(tls.authority.clone())

@@ -79,3 +79,18 @@ fn an_answer_ends_before_its_stop_sequence() {
         );
     }
 }
+
+/// Some releases of the tokenizers library spell such a token as the normaliser does. The same ids
+/// would then have another text than in the verifiers that users already have.
+#[test]
+fn a_normalised_added_token_decodes_as_the_file_spells_it() {
+    let added = |id, content, special| json!({ "id": id, "content": content, "special": special, "normalized": true, "single_word": false, "lstrip": false, "rstrip": false });
+    let file = json!({
+        "version": "1.0", "added_tokens": [added(1, "<END>", true), added(2, "Word", false)],
+        "normalizer": { "type": "Lowercase" },
+        "model": { "type": "BPE", "vocab": { "a": 0 }, "merges": [] },
+    });
+    let tokenizer = tokenizer::parse(file.to_string().as_bytes()).unwrap();
+    assert_eq!(tokenizer.to_text(&[2, 1], true).unwrap(), "Word <END>");
+    assert_eq!(tokenizer.to_text(&[2, 1], false).unwrap(), "Word");
+}

@@ -158,8 +158,10 @@ pub fn write_layer(shape: &TreeShape, opening: &TreeOpening<QM31>) -> Vec<Felt> 
 pub fn read_layer(shape: &TreeShape, felts: &[Felt]) -> Result<TreeOpening<QM31>, ReadError> {
     let TreeOpening { symbols, nodes } = read_tree(shape, felts)?;
     let symbols = symbols
-        .chunks_exact(4)
-        .map(|c| QM31::from_m31_array([c[0], c[1], c[2], c[3]]))
+        .as_chunks::<4>()
+        .0
+        .iter()
+        .map(|c| QM31::from_m31_array(*c))
         .collect();
     Ok(TreeOpening { symbols, nodes })
 }

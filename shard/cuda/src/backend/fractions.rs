@@ -172,8 +172,10 @@ impl<D: Device> ResidentFractions<D> {
         let mut den = ext_from_words(den);
         num.resize(2 * count, ZERO);
         den.resize(2 * count, ONE);
-        num.chunks_exact(2)
-            .zip(den.chunks_exact(2))
+        num.as_chunks::<2>()
+            .0
+            .iter()
+            .zip(den.as_chunks::<2>().0)
             .map(|(n, d)| [n[0], n[1], d[0], d[1]])
             .collect()
     }

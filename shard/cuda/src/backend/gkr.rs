@@ -208,10 +208,15 @@ impl<D: Device> CudaBackend<D> {
     /// Applies the challenge of a round on the host, or those of two rounds on the device.
     fn bind_layer(&self, layer: &mut Layer<D>, r: QM31) {
         if let LayerStorage::Host(children) = &mut layer.fractions.0 {
-            let interpolate = |pair: &[Children]| {
+            let interpolate = |pair: &[Children; 2]| {
                 std::array::from_fn(|k| pair[0][k] + r * (pair[1][k] - pair[0][k]))
             };
-            *children = children.chunks_exact(2).map(interpolate).collect();
+            *children = children
+                .as_chunks::<2>()
+                .0
+                .iter()
+                .map(interpolate)
+                .collect();
             layer.point.remove(0);
             return;
         }
@@ -412,7 +417,9 @@ pub(super) const fn bound_len(stored_len: usize) -> usize {
 fn host_round(children: &[Children], remaining_point: &[QM31], mu: QM31) -> [QM31; 2] {
     let value = |[n0, n1, d0, d1]: Children| n0 * d1 + (n1 + mu * d1) * d0;
     children
-        .chunks_exact(2)
+        .as_chunks::<2>()
+        .0
+        .iter()
         .zip(eq_vector(remaining_point))
         .fold([ZERO; 2], |[at_zero, at_two], (pair, weight)| {
             let two = std::array::from_fn(|k| pair[1][k] + pair[1][k] - pair[0][k]);

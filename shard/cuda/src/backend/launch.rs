@@ -283,7 +283,9 @@ impl<D: Device> Column<D> {
 /// Converts 32-bit words into extension field elements, four words each.
 pub(super) fn ext_from_words(words: &[u32]) -> Vec<QM31> {
     words
-        .chunks_exact(4)
+        .as_chunks::<4>()
+        .0
+        .iter()
         .map(|w| QM31::from_u32_unchecked(w[0], w[1], w[2], w[3]))
         .collect()
 }

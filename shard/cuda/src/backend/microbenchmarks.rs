@@ -335,15 +335,22 @@ fn tensor_reference(inputs: &[u32], rounds: u32) -> Vec<u32> {
 }
 
 fn hash_reference(inputs: &[u32], rounds: u32) -> Vec<u32> {
-    let chain = |words: &[u32]| {
+    let chain = |words: &[u32; DIGEST_WORDS]| {
         let mut start: Digest = [0; 32];
-        for (bytes, word) in start.chunks_exact_mut(4).zip(words) {
+        for (bytes, word) in start.as_chunks_mut::<4>().0.iter_mut().zip(words) {
             bytes.copy_from_slice(&word.to_le_bytes());
         }
         let end = (0..rounds).fold(start, |d, _| Blake2s::node(&d, &d));
-        end.chunks_exact(4)
-            .map(|b| u32::from_le_bytes([b[0], b[1], b[2], b[3]]))
+        end.as_chunks::<4>()
+            .0
+            .iter()
+            .map(|b| u32::from_le_bytes(*b))
             .collect::<Vec<_>>()
     };
-    inputs.chunks_exact(DIGEST_WORDS).flat_map(chain).collect()
+    inputs
+        .as_chunks::<DIGEST_WORDS>()
+        .0
+        .iter()
+        .flat_map(chain)
+        .collect()
 }

@@ -217,7 +217,10 @@ fn copy_to_leaves<D: Device>(words: &Buffer<D>, rows: Range<usize>, log_n: u32, 
         .par_chunks_exact_mut(leaves.len() >> log_n)
         .enumerate()
         .for_each(|(position, leaf)| {
-            let symbols = leaf[SYMBOL_BYTES * rows.start..].chunks_exact_mut(SYMBOL_BYTES);
+            let symbols = leaf[SYMBOL_BYTES * rows.start..]
+                .as_chunks_mut::<SYMBOL_BYTES>()
+                .0
+                .iter_mut();
             for (out, codeword) in symbols.zip(words.chunks_exact(1 << log_n)) {
                 out.copy_from_slice(&codeword[position].to_le_bytes());
             }

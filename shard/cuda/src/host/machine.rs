@@ -27,7 +27,7 @@ impl Machine {
     /// Counts one copy and returns whether it succeeds.
     pub(super) fn try_copy(&self) -> bool {
         self.copies_until_failure
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
                 left.checked_sub(1)
             })
             .is_ok_and(|left| left > 1)

@@ -87,9 +87,9 @@ pub fn arithmetic<D: Device>(backend: &CudaBackend<D>) {
     device
         .download(&output, 0, cast_slice_mut(&mut actual))
         .unwrap();
-    for (i, actual) in actual.chunks_exact(4 * RESULTS).enumerate() {
+    for (i, actual) in actual.as_chunks::<{ 4 * RESULTS }>().0.iter().enumerate() {
         let x = elements[i / elements.len()];
         let y = elements[i % elements.len()];
-        assert_eq!(actual, words(&expected(x, y)), "{x:?} and {y:?}");
+        assert_eq!(actual[..], words(&expected(x, y)), "{x:?} and {y:?}");
     }
 }

@@ -337,7 +337,7 @@ fn states_match_the_cpu_whatever_the_dropped_rows_of_the_input_hold() {
     let mut state = Vec::new();
     for group in 0..2 {
         let expected = forward(&Simd::default(), &job, group, &state);
-        for channel in state.chunks_exact_mut(128) {
+        for channel in state.as_chunks_mut::<128>().0 {
             channel[68..].fill(i32::MIN + 12_345);
         }
         assert!(forward(&Simd::default(), &job, group, &state) == expected);

@@ -79,7 +79,7 @@ impl PackedExperts {
     /// Dequantises consecutive blocks.
     fn decode(&self, blocks: &[u8], scales: &[u8]) -> Result<Vec<f32>, ImportError> {
         let mut packed = Vec::with_capacity(blocks.len() + scales.len());
-        for (block, &scale) in blocks.chunks_exact(BLOCK_BYTES).zip(scales) {
+        for (block, &scale) in blocks.as_chunks::<BLOCK_BYTES>().0.iter().zip(scales) {
             packed.push(scale);
             packed.extend(block);
         }
@@ -92,7 +92,7 @@ impl PackedExperts {
                 )
             })?;
         // GGUF takes all low halves of a block's bytes first, whereas here the halves alternate.
-        let decoded = bytes.as_chunks().0.chunks_exact(BLOCK_VALUES);
+        let decoded = bytes.as_chunks().0.as_chunks::<BLOCK_VALUES>().0.iter();
         Ok(decoded
             .flat_map(|block| (0..BLOCK_BYTES).flat_map(|i| [block[i], block[BLOCK_BYTES + i]]))
             .map(f32::from_le_bytes)

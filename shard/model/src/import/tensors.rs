@@ -445,8 +445,10 @@ fn read_span(
         match dtype {
             Dtype::F16 => out.extend(
                 bytes
-                    .chunks_exact(2)
-                    .map(|b| half::f16::from_le_bytes([b[0], b[1]]).to_f32()),
+                    .as_chunks::<2>()
+                    .0
+                    .iter()
+                    .map(|b| half::f16::from_le_bytes(*b).to_f32()),
             ),
             // A bf16 is the upper half of an f32.
             Dtype::BF16 => out.extend(
@@ -458,8 +460,10 @@ fn read_span(
             ),
             _ => out.extend(
                 bytes
-                    .chunks_exact(4)
-                    .map(|b| f32::from_le_bytes([b[0], b[1], b[2], b[3]])),
+                    .as_chunks::<4>()
+                    .0
+                    .iter()
+                    .map(|b| f32::from_le_bytes(*b)),
             ),
         }
         check_finite(name, span.start + from, &out[from..])?;

@@ -109,12 +109,12 @@ impl Candidates {
         let mut best = quantise(0)?;
         let mut best_flags = self.all[0].flags;
         let mut has_tried = false;
-        for index in 1..self.plans().count() {
+        for (index, candidate) in self.all[..self.plans().count()].iter().enumerate().skip(1) {
             let nats = divergence(&best);
             if nats <= MAX_GOOD_DIVERGENCE_NATS {
                 break;
             }
-            let flags = self.all[index].flags;
+            let flags = candidate.flags;
             host.note(&format!(
                 "the divergence is {nats:.6} nats, above {MAX_GOOD_DIVERGENCE_NATS}: trying {flags}"
             ));

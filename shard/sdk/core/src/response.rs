@@ -2,7 +2,7 @@
 
 use crate::{Checkpoint, ModelId};
 use obelysk_gates::compressed::{KeyList, VerificationKey};
-use obelysk_model::fetch::root_certificates;
+use obelysk_model::fetch::client_config;
 use obelysk_response::receipt::{LogKey, VerifiedReceipt, verify_receipt_after};
 use obelysk_response::verify::download::{Downloader, TimeLimit};
 use obelysk_response::verify::{
@@ -17,7 +17,6 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use ureq::Agent;
-use ureq::tls::TlsConfig;
 
 /// The default time for proving and all downloads.
 const DEFAULT_TIME_LIMIT: TimeLimit = TimeLimit::WithoutProgress(Duration::from_secs(600));
@@ -361,11 +360,10 @@ impl Downloader for Connection<'_> {
 }
 
 fn new_agent() -> Agent {
-    Agent::config_builder()
+    client_config()
         .http_status_as_error(false)
         // A server must not direct its client's requests elsewhere.
         .max_redirects(0)
-        .tls_config(TlsConfig::builder().root_certs(root_certificates()).build())
         .build()
         .new_agent()
 }

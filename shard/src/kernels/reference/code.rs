@@ -36,7 +36,7 @@ where
 
 /// Applies folding round `round` to a codeword whose original domain is `domain`.
 pub(crate) fn fold(codeword: &[QM31], domain: &CodeDomain, round: u32, alpha: QM31) -> Vec<QM31> {
-    let pairs = codeword.chunks_exact(2).enumerate();
+    let pairs = codeword.as_chunks::<2>().0.iter().enumerate();
     pairs
         .map(|(i, p)| fold_pair(p[0], p[1], domain.twiddle(round, i).inverse(), alpha))
         .collect()

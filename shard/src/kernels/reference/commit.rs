@@ -111,7 +111,7 @@ impl CommitKernels for Reference {
         if let Some(leaves) = leaves {
             let positions: Vec<usize> = (0..1 << shape.log_n()).collect();
             let symbols = self.words_at(&codewords, shape, &positions);
-            for (out, v) in leaves.chunks_exact_mut(4).zip(symbols) {
+            for (out, v) in leaves.as_chunks_mut::<4>().0.iter_mut().zip(symbols) {
                 out.copy_from_slice(&v.0.to_le_bytes());
             }
         }
@@ -182,7 +182,7 @@ impl CommitKernels for Reference {
 
     fn product_round(&self, f: &Vec<QM31>, k: &Vec<QM31>) -> [QM31; 2] {
         let mut out = [ZERO; 2];
-        for (a, b) in f.chunks_exact(2).zip(k.chunks_exact(2)) {
+        for (a, b) in f.as_chunks::<2>().0.iter().zip(k.as_chunks::<2>().0) {
             out[0] += a[0] * b[0];
             // The line through `a[0]` at 0 and `a[1]` at 1 has the value `2 a[1] - a[0]` at 2.
             out[1] += (a[1] + a[1] - a[0]) * (b[1] + b[1] - b[0]);
@@ -192,7 +192,7 @@ impl CommitKernels for Reference {
 
     fn product_round_full(&self, f: &Vec<QM31>, k: &Vec<QM31>) -> [QM31; 3] {
         let mut out = [ZERO; 3];
-        for (a, b) in f.chunks_exact(2).zip(k.chunks_exact(2)) {
+        for (a, b) in f.as_chunks::<2>().0.iter().zip(k.as_chunks::<2>().0) {
             out[0] += a[0] * b[0];
             out[1] += a[1] * b[1];
             out[2] += (a[1] + a[1] - a[0]) * (b[1] + b[1] - b[0]);
@@ -201,7 +201,9 @@ impl CommitKernels for Reference {
     }
 
     fn bind(&self, v: &Vec<QM31>, r: QM31) -> Vec<QM31> {
-        v.chunks_exact(2)
+        v.as_chunks::<2>()
+            .0
+            .iter()
             .map(|p| (ONE - r) * p[0] + r * p[1])
             .collect()
     }

@@ -99,7 +99,7 @@ impl ProofKernels for Reference {
     }
 
     fn drop_low(&self, v: &Vec<QM31>) -> Vec<QM31> {
-        v.chunks_exact(2).map(|p| p[0] + p[1]).collect()
+        v.as_chunks::<2>().0.iter().map(|p| p[0] + p[1]).collect()
     }
 
     fn fold(&self, v: &Vec<QM31>, r: QM31) -> Vec<QM31> {
@@ -128,7 +128,9 @@ impl ProofKernels for Reference {
 
     fn linear_round(&self, rest: &Vec<QM31>, l: &Vec<QM31>) -> [QM31; 2] {
         [0, 1].map(|x| {
-            l.chunks_exact(2)
+            l.as_chunks::<2>()
+                .0
+                .iter()
                 .zip(rest)
                 .fold(ZERO, |acc, (p, &e)| acc + e * p[x])
         })

@@ -270,7 +270,7 @@ fn bind_base(registers: Registers, v: &[PackedM31], len: usize, r: QM31, scale: 
     vectorised!(registers, U => {
         let r = PackedQM31::<U>::broadcast(r * scale);
         let scale = (scale != ONE).then_some(PackedQM31::<U>::broadcast(scale));
-        for (o, p) in cast_packs_mut(&mut out.packs).iter_mut().zip(cast_packs::<_, U>(&v).chunks_exact(2)) {
+        for (o, p) in cast_packs_mut(&mut out.packs).iter_mut().zip(cast_packs::<_, U>(&v).as_chunks::<2>().0) {
             let (even, odd) = p[0].deinterleave(p[1]);
             let step = r * (odd - even);
             *o = match scale {

@@ -125,11 +125,20 @@ pub(super) fn combine_widened_rows(
     let tasks = out.packs.par_chunks_mut(PACKS_PER_TASK).enumerate();
     tasks.for_each_init(buffer, |buffer, (task, out)| {
         let first_column = task * PACKS_PER_TASK * N_LANES;
-        for (row, piece) in buffer.chunks_exact_mut(PACKS_PER_TASK).enumerate() {
+        for (row, piece) in buffer
+            .as_chunks_mut::<PACKS_PER_TASK>()
+            .0
+            .iter_mut()
+            .enumerate()
+        {
             let piece = bytemuck::cast_slice_mut(&mut piece[..out.len()]);
             fill((row << h) + first_column, piece);
         }
-        let pieces = buffer.chunks_exact(PACKS_PER_TASK).zip(coefficients);
+        let pieces = buffer
+            .as_chunks::<PACKS_PER_TASK>()
+            .0
+            .iter()
+            .zip(coefficients);
         let terms = pieces.map(|(piece, &weight)| Term::new(weight, piece));
         set_combination(registers, out, ZERO, &terms.collect::<Vec<_>>());
     });

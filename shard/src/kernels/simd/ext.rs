@@ -126,7 +126,7 @@ pub(super) fn eq(registers: Registers, point: &[QM31]) -> SimdExt {
 pub(super) fn drop_low(registers: Registers, v: &SimdExt) -> SimdExt {
     v.map_pairs(|out, v| {
         vectorised!(registers, U => {
-            for (o, p) in cast_packs_mut::<_, U>(out).iter_mut().zip(cast_packs::<_, U>(v).chunks_exact(2)) {
+            for (o, p) in cast_packs_mut::<_, U>(out).iter_mut().zip(cast_packs::<_, U>(v).as_chunks::<2>().0) {
                 let (even, odd) = p[0].deinterleave(p[1]);
                 *o = even + odd;
             }
@@ -222,7 +222,7 @@ pub(super) fn product_round(registers: Registers, f: &SimdExt, k: &SimdExt) -> [
     let task = |(f, k): (&[PackedQM31], &[PackedQM31])| {
         vectorised!(registers, U => {
             let mut sums = [WideSum::<U>::zero(); 2];
-            for (f, k) in cast_packs::<_, U>(f).chunks_exact(2).zip(cast_packs::<_, U>(k).chunks_exact(2)) {
+            for (f, k) in cast_packs::<_, U>(f).as_chunks::<2>().0.iter().zip(cast_packs::<_, U>(k).as_chunks::<2>().0) {
                 let (f0, f1) = f[0].deinterleave(f[1]);
                 let (k0, k1) = k[0].deinterleave(k[1]);
                 sums[0].add_product(&f0, &k0);
@@ -244,7 +244,7 @@ pub(super) fn product_round_full(registers: Registers, f: &SimdExt, k: &SimdExt)
     let task = |(f, k): (&[PackedQM31], &[PackedQM31])| {
         vectorised!(registers, U => {
             let mut sums = [WideSum::<U>::zero(); 3];
-            for (f, k) in cast_packs::<_, U>(f).chunks_exact(2).zip(cast_packs::<_, U>(k).chunks_exact(2)) {
+            for (f, k) in cast_packs::<_, U>(f).as_chunks::<2>().0.iter().zip(cast_packs::<_, U>(k).as_chunks::<2>().0) {
                 let (f0, f1) = f[0].deinterleave(f[1]);
                 let (k0, k1) = k[0].deinterleave(k[1]);
                 sums[0].add_product(&f0, &k0);
@@ -270,7 +270,7 @@ pub(super) fn bind(registers: Registers, v: &SimdExt, r: QM31) -> SimdExt {
         }
         vectorised!(registers, U => {
             let r = Multiplier::<U>::new(r);
-            for (o, p) in cast_packs_mut::<_, U>(out).iter_mut().zip(cast_packs::<_, U>(v).chunks_exact(2)) {
+            for (o, p) in cast_packs_mut::<_, U>(out).iter_mut().zip(cast_packs::<_, U>(v).as_chunks::<2>().0) {
                 let (even, odd) = p[0].deinterleave(p[1]);
                 *o = even.plus_scaled(&(odd - even), &r);
             }
@@ -338,7 +338,7 @@ pub(super) fn fold_word(
     tasks.for_each(|((out, codeword), inverse)| {
         vectorised!(registers, U => {
             let (even, odd) = (Multiplier::<U>::new(weights[0]), Multiplier::<U>::new(weights[1]));
-            let pairs = cast_packs::<_, U>(codeword).chunks_exact(2).zip(inverse.chunks_exact(N_LANES));
+            let pairs = cast_packs::<_, U>(codeword).as_chunks::<2>().0.iter().zip(inverse.as_chunks::<N_LANES>().0);
             for (o, (p, t)) in cast_packs_mut::<_, U>(out).iter_mut().zip(pairs) {
                 let (p, n) = p[0].deinterleave(p[1]);
                 *o = (p + n) * even + (p - n) * PackedM31::load(t) * odd;

@@ -209,9 +209,15 @@ impl Fractions {
         };
         let nodes = match &self.nodes {
             Nodes::Host([n, d]) => {
-                let add = |(n, d): (&[QM31], &[QM31])| (n[0] * d[1] + n[1] * d[0], d[0] * d[1]);
-                let (mut num, den): (Vec<_>, _) =
-                    n.chunks_exact(2).zip(d.chunks_exact(2)).map(add).unzip();
+                let add =
+                    |(n, d): (&[QM31; 2], &[QM31; 2])| (n[0] * d[1] + n[1] * d[0], d[0] * d[1]);
+                let (mut num, den): (Vec<_>, _) = n
+                    .as_chunks::<2>()
+                    .0
+                    .iter()
+                    .zip(d.as_chunks::<2>().0)
+                    .map(add)
+                    .unzip();
                 for odd in num.iter_mut().skip(1).step_by(2) {
                     *odd *= weight.unwrap_or(ONE);
                 }

@@ -265,7 +265,9 @@ mod tests {
     fn vectorised_nodes_match_scalar_hashing() {
         let below: Vec<Digest> = (0..64u8).map(|i| Blake2s::hash(9, &[i])).collect();
         let expected: Vec<Digest> = below
-            .chunks_exact(2)
+            .as_chunks::<2>()
+            .0
+            .iter()
             .map(|p| Blake2s::node(&p[0], &p[1]))
             .collect();
         for registers in Registers::all() {

@@ -213,7 +213,7 @@ impl Lines {
     /// Returns the values of lines that have four factors.
     pub fn factor_values(&self) -> [Vec<QM31>; 4] {
         [0, 1, 2, 3].map(|f| {
-            let lines = self.packs.chunks_exact(LINE_PACKS);
+            let lines = self.packs.as_chunks::<LINE_PACKS>().0.iter();
             let pairs =
                 lines.flat_map(|line| SimdExt::elements(&line[f..=f]).zip(line[4 + f].to_array()));
             pairs

@@ -39,7 +39,7 @@ impl<'a> Monomials<'a> {
         }
         vectorised!(registers, U => for (step, out) in steps.iter_mut().enumerate() {
             let sums = self.packs::<U>(step * out.len());
-            for (out, sum) in out.chunks_exact_mut(N_LANES).zip(&sums) {
+            for (out, sum) in out.as_chunks_mut::<N_LANES>().0.iter_mut().zip(&sums) {
                 sum.canonical().store(out);
             }
         });

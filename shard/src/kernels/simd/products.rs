@@ -77,7 +77,13 @@ fn periodic_sums<U: Unit>(
     // For each pair of packs in the period, the sum of `a b` at 0, at 1 and its leading
     // coefficient.
     let mut inner = [[PackedQM31::<U>::broadcast(ZERO); 3]; PERIOD_PACKS / 2];
-    for (i, (a, b)) in a.chunks_exact(2).zip(b.chunks_exact(2)).enumerate() {
+    for (i, (a, b)) in a
+        .as_chunks::<2>()
+        .0
+        .iter()
+        .zip(b.as_chunks::<2>().0)
+        .enumerate()
+    {
         let [at_0, at_1, leading] = &mut inner[i % (PERIOD_PACKS / 2)];
         let (a0, a1) = a[0].deinterleave(a[1]);
         let (b0, b1) = b[0].deinterleave(b[1]);
@@ -86,7 +92,7 @@ fn periodic_sums<U: Unit>(
         *leading += (a1 - a0) * (b1 - b0);
     }
     let mut sums = [WideSum::<U>::zero(); 4];
-    for (&[at_0, at_1, leading], pair) in inner.iter().zip(first.chunks_exact(2)) {
+    for (&[at_0, at_1, leading], pair) in inner.iter().zip(first.as_chunks::<2>().0) {
         // A quadratic's second differences are twice its leading coefficient.
         let mut value = at_0;
         let mut difference = at_1 - at_0;
@@ -107,7 +113,12 @@ fn general_sums<U: Unit>(factors: &[&[PackedQM31]], needs_one: bool) -> Evals {
         return [ZERO; 4];
     };
     let points: &[usize] = if needs_one { &[0, 1, 2, 3] } else { &[0, 2, 3] };
-    for (i, last) in cast_packs::<_, U>(last).chunks_exact(2).enumerate() {
+    for (i, last) in cast_packs::<_, U>(last)
+        .as_chunks::<2>()
+        .0
+        .iter()
+        .enumerate()
+    {
         let mut products = [PackedQM31::<U>::broadcast(ONE); 4];
         for (k, factor) in others.iter().enumerate() {
             let values = line_values::<U>(cast_packs(&factor[2 * i..2 * i + 2]));

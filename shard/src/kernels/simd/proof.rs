@@ -167,7 +167,7 @@ impl ProofKernels for Simd {
         let task = |(e, l): (&[PackedQM31], &[PackedQM31])| {
             vectorised!(self.registers, U => {
                 let mut sums = [WideSum::<U>::zero(); 2];
-                for (e, l) in cast_packs::<_, U>(e).iter().zip(cast_packs::<_, U>(l).chunks_exact(2)) {
+                for (e, l) in cast_packs::<_, U>(e).iter().zip(cast_packs::<_, U>(l).as_chunks::<2>().0) {
                     let (even, odd) = l[0].deinterleave(l[1]);
                     sums[0].add_product(&even, e);
                     sums[1].add_product(&odd, e);

@@ -151,7 +151,12 @@ impl<'a> SparseEncoder<'a> {
             window.index >> (self.strips_log + TOP_LAYERS + PIECE_LOG - WINDOW_LOG)
         };
         for strip_index in 0..1 << self.strips_log {
-            for (i, piece) in strip.chunks_exact_mut(PIECE_PACKS).enumerate() {
+            for (i, piece) in strip
+                .as_chunks_mut::<PIECE_PACKS>()
+                .0
+                .iter_mut()
+                .enumerate()
+            {
                 read(
                     ((i << self.strips_log) + strip_index) << PIECE_LOG,
                     cast_slice_mut(piece),

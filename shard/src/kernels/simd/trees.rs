@@ -180,7 +180,9 @@ fn transpose_into_leaves(codewords: &[M31], codeword_len: usize, leaves: &mut [u
         .enumerate()
         .for_each(|(position, leaf)| {
             for (out, codeword) in leaf
-                .chunks_exact_mut(4)
+                .as_chunks_mut::<4>()
+                .0
+                .iter_mut()
                 .zip(codewords.chunks_exact(codeword_len))
             {
                 out.copy_from_slice(&codeword[position].0.to_le_bytes());

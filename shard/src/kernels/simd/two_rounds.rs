@@ -65,7 +65,7 @@ pub(super) fn grid(
         let mut linear = vec![[WideSum::<U>::zero(); FINITE_POINTS]; inputs];
         let mut even_only = vec![[WideSum::<U>::zero(); FINITE_POINTS]; asymmetry.map_or(0, |_| inputs)];
         let mut terms = [PackedM31::<U>::broadcast(signed(0)); TILE];
-        for (tile, weights) in cast_packs::<_, U>(weights).chunks_exact(TILE).enumerate() {
+        for (tile, weights) in cast_packs::<_, U>(weights).as_chunks::<TILE>().0.iter().enumerate() {
             // Evaluate every input at the points.
             for step in 0..TILE {
                 chunk.load(tile * TILE + step, WIDTH, buffer);

@@ -255,7 +255,9 @@ fn forging_with_rows_combined_by_powers_is_rejected() {
     let r = Rng::new(7).felts(8);
     let powers = CheatingOracle::powers(4, eq_vector(&r[6..])[1]);
     let rows: Vec<QM31> = values
-        .chunks_exact(1 << ROW_LOG)
+        .as_chunks::<{ 1 << ROW_LOG }>()
+        .0
+        .iter()
         .map(|row| mle_eval_base(row, &r[..6]))
         .collect();
     let claim = Claim::Point {

@@ -308,7 +308,13 @@ pub(super) const CELLS_PER_ROW: usize = (1 << ROW_LOG) + PARAMS.tail as usize;
 impl CellOracle<'_> {
     fn combined(&self, coefficients: &[QM31]) -> Vec<QM31> {
         let mut out = vec![ZERO; CELLS_PER_ROW];
-        for (row, &c) in self.0.chunks_exact(CELLS_PER_ROW).zip(coefficients) {
+        for (row, &c) in self
+            .0
+            .as_chunks::<CELLS_PER_ROW>()
+            .0
+            .iter()
+            .zip(coefficients)
+        {
             out.iter_mut()
                 .zip(row)
                 .for_each(|(out, &cell)| *out += c * cell);
@@ -337,7 +343,9 @@ impl Oracle<Reference> for CellOracle<'_> {
         let domain = CodeDomain::new(PARAMS.log_n());
         let words: Vec<Vec<M31>> = self
             .0
-            .chunks_exact(CELLS_PER_ROW)
+            .as_chunks::<CELLS_PER_ROW>()
+            .0
+            .iter()
             .map(|row| code::encode(row, &domain))
             .collect();
         positions
@@ -376,7 +384,9 @@ fn view_with_challenges(challenges: usize, cells: &[M31]) -> Vec<M31> {
 /// Returns the claims on these cells of the registered row and the fresh tree.
 pub(super) fn claims_on_cells(cells: &[M31]) -> SegmentClaims {
     let messages = |rows: &[M31]| {
-        rows.chunks_exact(CELLS_PER_ROW)
+        rows.as_chunks::<CELLS_PER_ROW>()
+            .0
+            .iter()
             .flat_map(|row| row[..1 << ROW_LOG].to_vec())
             .collect::<Vec<_>>()
     };

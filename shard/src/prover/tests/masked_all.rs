@@ -188,8 +188,13 @@ const SEGMENT_ROWS: usize = 1 + STACK_ROWS + FRESH_ROWS;
 
 /// Returns everything that is sent for these cells of all segments.
 fn view(cells: &[M31]) -> Vec<M31> {
-    let rows = || cells.chunks_exact(SEGMENT_ROWS * CELLS_PER_ROW);
-    let claims: Vec<_> = rows().map(claims_on_cells).collect();
+    let rows = || {
+        cells
+            .as_chunks::<{ SEGMENT_ROWS * CELLS_PER_ROW }>()
+            .0
+            .iter()
+    };
+    let claims: Vec<_> = rows().map(|row| claims_on_cells(row)).collect();
     let oracles: Vec<[CellOracle<'_>; 2]> = rows()
         .map(|rows| <[_; 2]>::from(rows.split_at(CELLS_PER_ROW)).map(CellOracle))
         .collect();

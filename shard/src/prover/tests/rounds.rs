@@ -33,7 +33,9 @@ const COORDINATES: usize = 4 * (2 * H + 2);
 /// the sumcheck's challenges `zeta`.
 fn round_values(mut f: Vec<QM31>, mut kernel: Vec<QM31>, zeta: &[QM31]) -> Vec<QM31> {
     let bind = |v: &[QM31], x: QM31| {
-        v.chunks_exact(2)
+        v.as_chunks::<2>()
+            .0
+            .iter()
             .map(|pair| pair[0] + x * (pair[1] - pair[0]))
             .collect::<Vec<QM31>>()
     };

@@ -5,7 +5,7 @@ use super::{FileError, LIMIT_KEYS, LineError, Row, is_input_key, parse_lines};
 use csv::{ReaderBuilder, StringRecord};
 use serde_json::{Map, Value};
 
-const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
+const DELIMITERS: [u8; 4] = *b",;\t|";
 /// Placeholder delimiter for a single-column table, in which commas are ordinary text. A batch
 /// never contains this byte.
 const NO_DELIMITER: u8 = 0;

@@ -5,13 +5,13 @@ use super::backend::StoreError;
 use super::credentials::Credential;
 use super::store_url::StoreUrl;
 use crate::cli::common::output::escape;
+use obelysk_model::fetch::client_config;
 use serde_json::Value;
 use std::io::Read;
 use std::time::Duration;
 use ureq::http::{Response, StatusCode};
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::typestate::WithBody;
-use ureq::{Agent, Body, Error, Proxy, RequestBuilder, SendBody};
+use ureq::{Agent, Body, Error, RequestBuilder, SendBody};
 use zeroize::Zeroizing;
 
 /// Timeout for establishing a connection.
@@ -44,41 +44,24 @@ pub struct JsonResponse {
     pub body: Value,
 }
 
-/// Returns the system's root certificates, which `SSL_CERT_FILE` can override. Falls back to the
-/// bundled browser roots if there are none.
-pub fn root_certificates() -> RootCerts {
-    let system_roots = rustls_native_certs::load_native_certs().certs;
-    if system_roots.is_empty() {
-        return RootCerts::WebPki;
-    }
-    system_roots
-        .iter()
-        .map(|certificate| Certificate::from_der(certificate).to_owned())
-        .into()
-}
-
 impl Client {
     /// Creates a client with a token that must not be sent to any other host.
     pub fn new(url: &StoreUrl, token: Credential) -> Self {
-        // Loopback requests never go through a proxy.
-        let proxy = if url.is_loopback() {
-            None
-        } else {
-            Proxy::try_from_env()
-        };
-        let config = Agent::config_builder()
+        let mut config = client_config()
             .http_status_as_error(false)
             .max_redirects(0)
             .max_redirects_will_error(false)
             .user_agent(concat!("obelysk/", env!("CARGO_PKG_VERSION")))
             // Disable compression, so that a response can be compared by its length.
             .accept_encoding("identity")
-            .proxy(proxy)
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_recv_response(Some(IDLE_TIMEOUT))
             .timeout_per_read(Some(IDLE_TIMEOUT))
-            .timeout_per_write(Some(IDLE_TIMEOUT))
-            .tls_config(TlsConfig::builder().root_certs(root_certificates()).build());
+            .timeout_per_write(Some(IDLE_TIMEOUT));
+        // Loopback requests never go through a proxy.
+        if url.is_loopback() {
+            config = config.proxy(None);
+        }
         Self {
             agent: config.build().new_agent(),
             token: token.value,

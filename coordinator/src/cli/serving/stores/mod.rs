@@ -29,7 +29,6 @@ use crate::cli::common::output::Out;
 use crate::cli::tools::secrets::loaded::variable;
 use arweave::ArweaveStore;
 use backend::{ReportUpload, Store, StoreError};
-pub use client::root_certificates;
 use credentials::Credentials;
 pub use credentials::{IRYS_KEY_VARIABLE, MARKETPLACE_KEY_VARIABLE};
 pub use forward::open_forwarder;
@@ -218,7 +217,7 @@ impl Stores {
             let mut report = ReportUpload {
                 folder,
                 manifest,
-                model: Some(model).filter(|_| !self.is_private),
+                model: (!self.is_private).then_some(model),
             };
             match store.upload(&mut report) {
                 Ok(()) => return Ok(describe_upload(&**store, manifest)),

@@ -390,10 +390,8 @@ pub(super) mod tests {
     /// Returns an emulated GPU. Without NVRTC, it prints a skip notice and returns `None`, or
     /// panics if `REQUIRE_KERNELS` is `1`.
     pub fn emulated_gpu() -> Option<Host> {
-        // Integration tests cache their kernels in `CARGO_TARGET_TMPDIR`, which cargo does not set
-        // for unit tests. It is `target/tmp`, and this program is in `target/PROFILE/deps`.
-        let program = std::env::current_exe().unwrap();
-        let cache = program.ancestors().nth(3).unwrap().join("tmp");
+        // The integration tests cache their kernels there too.
+        let cache = obelysk_test_support::target_tmp();
         match Host::new(&cache, 0) {
             Ok(device) => Some(device),
             Err(error) => {

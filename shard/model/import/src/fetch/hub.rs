@@ -4,6 +4,7 @@
 //! This module follows redirects itself, because the access token must not be sent to other hosts
 //! and only the first response carries the published digest.
 
+use super::client::client_config;
 use super::environment::HubEnvironment;
 use super::error::FetchError;
 use super::failure::{
@@ -19,7 +20,6 @@ use std::path::PathBuf;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 use ureq::http::{Response, Uri, header};
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, Body};
 
 /// Maximum size of a file list. Repositories with 10,000 files stay below 4 MiB.
@@ -166,7 +166,7 @@ impl Hub {
     }
 
     fn build(endpoint: &str, cache: Option<PathBuf>, timeout: Duration) -> Self {
-        let config = Agent::config_builder()
+        let config = client_config()
             .http_status_as_error(false)
             .max_redirects(0)
             .user_agent(concat!("obelysk/", env!("CARGO_PKG_VERSION")))
@@ -175,7 +175,6 @@ impl Hub {
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_recv_response(Some(timeout))
             .timeout_per_read(Some(timeout))
-            .tls_config(TlsConfig::builder().root_certs(root_certificates()).build())
             .build();
         Self {
             endpoint: endpoint.trim_end_matches('/').to_owned(),
@@ -511,20 +510,6 @@ fn next_page_url(links: &str) -> Option<String> {
         .split(',')
         .find(|link| link.contains(r#"rel="next""#))?;
     Some(next.split_once('<')?.1.split_once('>')?.0.to_owned())
-}
-
-/// Returns the root certificates that this machine trusts (honouring `SSL_CERT_FILE` and
-/// `SSL_CERT_DIR`), because no others work behind a TLS-intercepting proxy. If the machine has
-/// none, as in a small container, returns the roots that browsers trust.
-pub fn root_certificates() -> RootCerts {
-    let native = rustls_native_certs::load_native_certs().certs;
-    if native.is_empty() {
-        return RootCerts::WebPki;
-    }
-    native
-        .iter()
-        .map(|authority| Certificate::from_der(authority).to_owned())
-        .into()
 }
 
 /// Returns the SHA-256 in a response's `X-Linked-ETag` header, or else in its `ETag` header.

@@ -7,6 +7,7 @@
 //! resumes from it. Files are verified against the digests that the hub states. All digests are
 //! recorded in [`DIGESTS_FILE`], so that later changes to the files can be detected.
 
+mod client;
 mod download;
 mod environment;
 mod error;
@@ -20,9 +21,11 @@ pub mod space;
 mod staging;
 mod wheel;
 
+#[doc(hidden)]
+pub use client::client_config;
 pub use error::FetchError;
 pub use files::{DIGESTS_FILE, FileDigest, Record, digest};
-pub use hub::{Hub, root_certificates};
+pub use hub::Hub;
 
 use error::io_error_at;
 use staging::Staging;

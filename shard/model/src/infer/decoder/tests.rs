@@ -118,7 +118,7 @@ fn assert_head_matches_float(
     let proof_head = r * kv_heads + kv;
     // Proof order as specified: the odd factor of the KV head index, then the channel, then the low
     // bits of the KV head index.
-    let low = kv_heads & kv_heads.wrapping_neg();
+    let low = kv_heads.isolate_lowest_one();
     let proof_index = |size: usize, heads: usize, head: usize, c: usize| {
         let r = head / kv_heads;
         let kv = head % kv_heads;

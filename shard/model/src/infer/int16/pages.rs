@@ -87,7 +87,7 @@ impl LayerState {
         let mut done = 0;
         for (page, part) in page_parts(new) {
             let mut cells = vec![0; lines().count() * PAGE_TOKENS];
-            let outputs = cells.chunks_exact_mut(PAGE_TOKENS);
+            let outputs = cells.as_chunks_mut::<PAGE_TOKENS>().0.iter_mut();
             for (index, (out, line)) in outputs.zip(lines()).enumerate() {
                 // Only the first new page has inherited rows. The parent's later ones are dropped.
                 if part.start > 0 {

@@ -403,7 +403,7 @@ fn assert_attention(
     let r = head % group;
     // Proof order as specified: the index within the query group, the odd factor of the KV head
     // index, the channel, then the low bits of the KV head index.
-    let low = kv_heads & kv_heads.wrapping_neg();
+    let low = kv_heads.isolate_lowest_one();
     let proof_index = |size: usize, heads: usize, r: usize, c: usize| {
         (c / size) * heads * size
             + r * kv_heads * size
@@ -411,7 +411,7 @@ fn assert_attention(
             + (c % size) * low
             + kv % low
     };
-    let part = dim & dim.wrapping_neg();
+    let part = dim.isolate_lowest_one();
     let half = if descriptor.rotates() { part / 2 } else { part };
     let rotate = |y: &[i16], heads: usize, r: usize, t: usize| -> Vec<f64> {
         let raw = |c: usize| f64::from(y[proof_index(half, heads, r, c) * rows + t]);

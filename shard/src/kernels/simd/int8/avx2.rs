@@ -139,7 +139,7 @@ fn pack(rows: &[&[i8]], out: &mut [[__m256i; STRIDE]]) {
 #[inline]
 #[target_feature(enable = "avx2")]
 fn pack_group(a: &[Register], b: &[Register], g: usize, out: &mut [[__m256i; STRIDE]]) {
-    for ((out, a), b) in out.chunks_exact_mut(2).zip(a).zip(b) {
+    for ((out, a), b) in out.as_chunks_mut::<2>().0.iter_mut().zip(a).zip(b) {
         let a = load(a);
         let b = load(b);
         out[0][g] = _mm256_unpacklo_epi16(a, b);
@@ -163,7 +163,7 @@ fn combine(scratch: &mut Scratch, rows: &[&[i8]], digits: &[[i32; DIGITS]], out:
         }
     }
     // Undo the column order of `pack`: lane `i` of piece `j` is in half `i / 4` of its register.
-    for (strip, out) in sums.chunks_exact(2).zip(out) {
+    for (strip, out) in sums.as_chunks::<2>().0.iter().zip(out) {
         for (j, sums) in strip.iter().enumerate() {
             for (out, sums) in out.iter_mut().zip(sums) {
                 for (i, &sum) in sums.iter().enumerate() {
@@ -184,7 +184,7 @@ fn multiply(weights: &[__m256i; STRIDE], digits: &[[i32; DIGITS]], sums: &mut [[
             *acc = _mm256_add_epi32(*acc, _mm256_madd_epi16(w, _mm256_set1_epi32(d)));
         }
     }
-    for (sums, acc) in sums.iter_mut().zip(acc.chunks_exact(2)) {
+    for (sums, acc) in sums.iter_mut().zip(acc.as_chunks::<2>().0) {
         let low: [i32; 8] = cast(acc[0]);
         let high: [i32; 8] = cast(acc[1]);
         for ((sum, low), high) in sums.iter_mut().zip(low).zip(high) {
@@ -223,7 +223,7 @@ fn multiply_run(slot: &[Register], digits: &[[__m256i; DIGITS]], out: &mut [i64;
             *acc = _mm256_add_epi32(*acc, _mm256_madd_epi16(w, d));
         }
     }
-    for (out, acc) in out.iter_mut().zip(acc.chunks_exact(2)) {
+    for (out, acc) in out.iter_mut().zip(acc.as_chunks::<2>().0) {
         let low: [i32; 8] = cast(acc[0]);
         let high: [i32; 8] = cast(acc[1]);
         for (low, high) in low.into_iter().zip(high) {

@@ -123,7 +123,7 @@ fn row_digits(c: &[[u32; 4]]) -> [i32; DIGITS] {
 fn position_digits(e: &[Pack]) -> [__m512i; DIGITS] {
     std::array::from_fn(|k| {
         let mut bytes = [0u8; WIDTH];
-        for (out, pack) in bytes.chunks_exact_mut(N_LANES).zip(e) {
+        for (out, pack) in bytes.as_chunks_mut::<N_LANES>().0.iter_mut().zip(e) {
             for (b, &v) in out.iter_mut().zip(&pack[k / 4]) {
                 *b = digit(v, k);
             }
@@ -191,7 +191,9 @@ fn pack(rows: &[&[i8]], out: &mut [[__m512i; STRIDE]]) {
 #[target_feature(enable = "avx512f,avx512bw,avx512vnni")]
 fn pack_group(rows: [&[Register]; GROUP], g: usize, out: &mut [[__m512i; STRIDE]]) {
     for ((((out, a), b), c), d) in out
-        .chunks_exact_mut(4)
+        .as_chunks_mut::<4>()
+        .0
+        .iter_mut()
         .zip(rows[0])
         .zip(rows[1])
         .zip(rows[2])
@@ -231,12 +233,17 @@ fn combine(scratch: &mut Scratch, rows: &[&[i8]], digits: &[[i32; DIGITS]], out:
             rows: blocks.peek().map_or(&[], |b| b.0),
             offset: 0,
         };
-        for (weights, sums) in packed.chunks_exact(2).zip(sums.chunks_exact_mut(2)) {
+        for (weights, sums) in packed
+            .as_chunks::<2>()
+            .0
+            .iter()
+            .zip(sums.as_chunks_mut::<2>().0)
+        {
             multiply(weights, digits, 0, sums, &mut prefetcher);
             multiply(weights, digits, HALF, sums, &mut prefetcher);
         }
     }
-    for (strip, out) in sums.chunks_exact(4).zip(out.chunks_mut(4)) {
+    for (strip, out) in sums.as_chunks::<4>().0.iter().zip(out.chunks_mut(4)) {
         for (j, sums) in strip.iter().enumerate() {
             for coordinate in 0..4 {
                 let quarters: [[u32; 4]; 4] =
@@ -308,7 +315,7 @@ fn partials(slots: &[&[i8]], digits: &[[__m512i; DIGITS]], out: &mut [[i64; 4]])
     let mut sums = vec![[_mm512_setzero_si512(); DIGITS]; slots.len().next_multiple_of(QUAD)];
     let full_registers = slots.first().map_or(0, |slot| slot.len() / WIDTH);
     for (digits, first) in digits[..full_registers].chunks(RUN).zip((0..).step_by(RUN)) {
-        for (slots, sums) in slots.chunks(QUAD).zip(sums.chunks_exact_mut(QUAD)) {
+        for (slots, sums) in slots.chunks(QUAD).zip(sums.as_chunks_mut::<QUAD>().0) {
             let mut run: [&[Register]; QUAD] = [&ZERO_RUN; QUAD];
             for (run, slot) in run.iter_mut().zip(slots) {
                 *run = &slot.as_chunks().0[first..first + digits.len()];
@@ -317,7 +324,7 @@ fn partials(slots: &[&[i8]], digits: &[[__m512i; DIGITS]], out: &mut [[i64; 4]])
         }
     }
     if let Some(last) = digits.get(full_registers..full_registers + 1) {
-        for (slots, sums) in slots.chunks(QUAD).zip(sums.chunks_exact_mut(QUAD)) {
+        for (slots, sums) in slots.chunks(QUAD).zip(sums.as_chunks_mut::<QUAD>().0) {
             let mut remainders = [[0; WIDTH]; QUAD];
             for (rest, slot) in remainders.iter_mut().zip(slots) {
                 *rest = padded(&slot[full_registers * WIDTH..]);
@@ -326,7 +333,7 @@ fn partials(slots: &[&[i8]], digits: &[[__m512i; DIGITS]], out: &mut [[i64; 4]])
         }
     }
     for (out, sums) in out.iter_mut().zip(&sums) {
-        for (out, digits) in out.iter_mut().zip(sums.chunks_exact(4)) {
+        for (out, digits) in out.iter_mut().zip(sums.as_chunks::<4>().0) {
             let mut sum = 0;
             for &d in digits.iter().rev() {
                 sum = (sum << 8) + i64::from(_mm512_reduce_add_epi32(d));

@@ -282,7 +282,7 @@ impl HeadChunk {
             let to_end = decay(last - clock);
             let faded = &mut [0; MAX_DIM][..dim];
             scale(to_end, key, faded);
-            for (line, &value) in written.chunks_exact_mut(CHUNK).zip(&*faded) {
+            for (line, &value) in written.as_chunks_mut::<CHUNK>().0.iter_mut().zip(&*faded) {
                 line[j] = value;
             }
             if let Some(trace) = trace.as_deref_mut() {
