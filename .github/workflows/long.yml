@@ -44,9 +44,6 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup
-      - uses: actions/setup-node@v4
-        with:
-          node-version: 22
       # Network namespaces need root.
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/long "$PART"
         env:

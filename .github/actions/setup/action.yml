@@ -7,5 +7,8 @@ runs:
     - uses: mamba-org/setup-micromamba@v2
       with:
         init-shell: none
+    - uses: actions/setup-node@v4
+      with:
+        node-version: 26
     - run: .github/actions/setup/prepare
       shell: bash

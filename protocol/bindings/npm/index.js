@@ -438,7 +438,7 @@ class Additions {
     const key = `${request.url} ${text}`;
     const unanswered = this.#unansweredSeeds;
     // A retry gets the same seed, or a server could fail until it likes its answer.
-    const seed = needsSeed({ ...fields, ...level }, offer) ? (unanswered.get(key)?.pop() ?? (await seedFields(offer))) : undefined;
+    const seed = needsSeed({ ...fields, ...level }, offer) ? (unanswered.get(key)?.pop() ?? seedFields(offer)) : undefined;
     const added = { ...level, ...continuationFields(fields, offer), ...seed };
     if (Object.keys(added).length === 0) return {};
     const onFailure = seed && (() => unanswered.set(key, [...(unanswered.get(key) ?? []), seed]));
@@ -525,11 +525,8 @@ function needsSeed(request, offer) {
 }
 
 /** Returns a random seed below 2^53, or a nonce for a model with hidden weights, whose server would replace a seed. */
-async function seedFields({ seed_key: key, accepts_raw_seed: acceptsSeed }) {
-  // Node 18 has no global `crypto`. The variable keeps bundlers from looking for the module.
-  const nodeCrypto = "node:crypto";
-  const source = globalThis.crypto ?? (await import(/* webpackIgnore: true */ /* @vite-ignore */ nodeCrypto)).webcrypto;
-  const words = [...source.getRandomValues(new Uint32Array(4))];
+function seedFields({ seed_key: key, accepts_raw_seed: acceptsSeed }) {
+  const words = [...crypto.getRandomValues(new Uint32Array(4))];
   if (acceptsSeed !== false || typeof key !== "string") return { seed: (words[0] >>> 11) * 2 ** 32 + words[1] };
   return { seed_key: key, seed_nonce: words.map((word) => word.toString(16).padStart(8, "0")).join("") };
 }
