@@ -67,7 +67,7 @@ fn allowed_cache<'a>(model: &'a ModelFolder, warn: &dyn Fn(&str)) -> Option<Code
         Ok(Ok(megabytes)) => 0..=megabytes.saturating_mul(1_000_000),
         Ok(Err(_)) => {
             warn(&format!(
-                "warning: no codewords are written; set {LIMIT_VARIABLE} to a whole number"
+                "no codewords are written; set {LIMIT_VARIABLE} to a whole number"
             ));
             return None;
         }
