@@ -200,6 +200,8 @@ fn protocol_and_provers_have_only_allowed_dependencies() {
         for dependency in dependencies(&package, false) {
             let forbidden = match crate_name {
                 "obelysk-protocol" => !PROTOCOL_DEPENDENCIES.contains(&dependency.as_str()),
+                // It downloads models with a blocking client, whose cryptography it must choose.
+                "obelysk-import" if dependency == "rustls" => false,
                 "obelysk-import" | "obelysk-model" | "obelysk-shard" | "obelysk-cuda" => {
                     NETWORK_CRATES.contains(&dependency.as_str())
                 }
