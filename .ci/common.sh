@@ -6,7 +6,7 @@ export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_NET_RETRY=5 CARGO_TERM_P
 # Fewer tests at a time than by default, because emulated GPUs and the lints use the idle time.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-4}
 export PIP_NO_INPUT=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PYTHONUNBUFFERED=1
-# Hub mirrors recommend a timeout of years, which overflows in the HTTP client of Python's huggingface_hub.
+# A timeout of years, as may be set for a slow hub mirror, overflows in the HTTP client of Python's huggingface_hub.
 ((${HF_HUB_ETAG_TIMEOUT:-0} <= 900)) || HF_HUB_ETAG_TIMEOUT=900
 readonly ci="$PWD/target/ci"
 # Isolate the demo from the user's own models and caches.
