@@ -83,12 +83,7 @@ pub fn prove_chain<S: HashSuite, B: Backend>(
         let parent = state.as_ref().or(parent);
         let is_hybrid = registration.descriptor().is_hybrid();
         let prompt_slot = is_hybrid.then(|| delta::prompt_slot(prefix.answer_start()));
-        let link = LinkRun::new(
-            &registration,
-            prefix,
-            parent.map(|parent| parent.checkpoint().clone()),
-            parent.map_or(&[][..], TextState::groups).to_vec(),
-        );
+        let link = LinkRun::after(&registration, prefix, parent);
         let (bytes, own_phases) = prove_link(devices, &input, &link, progress)?;
         proof.extend(bytes);
         phases.extend(&own_phases);

@@ -40,6 +40,7 @@ pub(crate) use run::{CpuWitness, SegmentRun};
 pub use span::{SpanWeights, merge_columns};
 pub(crate) use span::{registered_span, span_output, weight_rows};
 pub use values::hidden_after;
+pub(crate) use values::job_hidden_after;
 
 use crate::codeword_cache::{CodewordCache, WeightSymbols};
 use crate::earlier_formats::int8_decoder;

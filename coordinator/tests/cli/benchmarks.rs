@@ -164,7 +164,8 @@ fn an_impossible_number_of_groups_is_refused() {
     }
 }
 
-const TINY_MACHINE: &str = "machine --shape 32,2,2,16,32 --layers 2 --prompt-tokens 3 --max-tokens 3 --users 2 --seconds 0";
+const TINY_MACHINE: &str = "machine --shape 32,2,2,16,32 --layers 2 --prompt-tokens 3 --max-tokens 3 --users 2 --seconds 0 \
+    --history-tokens 5 --step-tokens 3 --steps 1";
 
 /// Requires every step of a passed run, each but the first proof with its estimate.
 fn assert_complete(report: &Value) {
@@ -180,7 +181,10 @@ fn assert_complete(report: &Value) {
         assert!(number(&step["estimate"]["low"]) > 0.0, "{step}");
     }
     assert!(number(&report["tokens_per_second"]["measured"]) > 0.0);
-    assert_eq!(report["verified_proofs"], 2 + 2 * 2);
+    let step = &report["agent"][1];
+    assert_eq!([&step["inherited_tokens"], &step["new_tokens"]], [4, 4]);
+    assert!(number(&step["proof_estimate"]["low"]) > 0.0, "{step}");
+    assert_eq!(report["verified_proofs"], 2 + 2 + 2 * 2);
     assert_eq!(report["passed"], true);
 }
 
@@ -205,6 +209,8 @@ fn a_machine_is_measured_beside_its_estimates_and_leaves_only_a_report() {
 
     for (options, cause) in [
         ("--prompt-tokens 4000", "lower --prompt-tokens"),
+        ("--history-tokens 16000", "lower --history-tokens"),
+        ("--history-tokens 32", "must exceed"),
         ("--device gpu", "not a valid device"),
         ("--shape llama9", "llama9"),
         ("--out missing/report.json", "missing/report.json"),

@@ -35,12 +35,12 @@ extern "C" __global__ void block_columns(const i32* x, u64 rows, u32 token_log, 
 // not null, also writes the row's columns: 32 base-4 digits of the sum of squares, a one-hot bit
 // for each sigma, the reciprocal, the mantissa in three parts, the retained and the dropped bits of
 // the reciprocal, each sum with its two halves, and three carries. If there are fewer `kinds`, the
-// first sums have no columns.
-extern "C" __global__ void scale_rows(const u64* sums, u64 eps, const i32* reciprocals, u32 kinds, const u64* at, u32 log, u64 rows, u32* mantissas) {
+// first sums have no columns. Each of the `epsilons` serves a run of rows.
+extern "C" __global__ void scale_rows(const u64* sums, const u64* epsilons, u64 rows_per_eps, const i32* reciprocals, u32 kinds, const u64* at, u32 log, u64 rows, u32* mantissas) {
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < rows; i += step) {
         const u64* own = sums + i;
-        u64 s = eps;
+        u64 eps = epsilons[i / rows_per_eps], s = eps;
         for (u32 x = 0; x < 3; x++)
             for (u32 y = x; y < 3; y++) s += own[pair_of(x, y, 3) * rows] << (8 * (x + y) + (x != y));
         u32 sigma = 1, kind = 0;

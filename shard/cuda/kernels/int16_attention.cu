@@ -17,48 +17,6 @@ extern "C" __global__ void turn_cells(const i32* y, const i32* cosines, const i3
     }
 }
 
-// The shape of one block's attention. It has `keys` keys. Queries and outputs have `rows` values
-// per channel, and keys and values `key_rows`.
-struct BlockShape {
-    u64 rows, key_rows;
-    u32 token_log, low_log, part_log, groups, key_groups, keys;
-};
-
-// Computes the scores of SIDE consecutive queries against SIDE consecutive keys in registers, so
-// that every loaded value is used SIDE times. `i` numbers these squares like the scores.
-template <u32 SIDE>
-__device__ __forceinline__ void score_square(const u32* q, const u32* k, BlockShape s, u32 parts, u64 i, u32* out) {
-    typedef WordRun<SIDE> Side;
-    u32 query = (u32)(i * SIDE) & ((1u << s.token_log) - 1), head = (u32)(i * SIDE >> s.token_log) & ((1u << s.low_log) - 1);
-    u32 first = (u32)(i * SIDE >> (s.token_log + s.low_log)) * SIDE, key = first % s.keys, group = first / s.keys;
-    u64 stride = s.rows << s.low_log, key_stride = s.key_rows << s.low_log;
-    Side sums[SIDE] = {};
-#pragma unroll 1
-    for (u32 part = 0; part < parts; part++) {
-        const u32* a = q + (((part * s.groups + group) << (s.part_log + s.low_log)) + head) * s.rows + query;
-        const u32* b = k + (((part * s.key_groups + group % s.key_groups) << (s.part_log + s.low_log)) + head) * s.key_rows + key;
-        for (u32 c = 0; c < 1u << s.part_log; c++, a += stride, b += key_stride) {
-            Side queries = *(const Side*)a, keys = *(const Side*)b;
-#pragma unroll
-            for (u32 e = 0; e < SIDE * SIDE; e++) sums[e / SIDE].w[e % SIDE] += keys.w[e / SIDE] * queries.w[e % SIDE];
-        }
-    }
-#pragma unroll
-    for (u32 j = 0; j < SIDE; j++) *(Side*)(out + ((((u64)(first + j) << s.low_log) + head) << s.token_log) + query) = sums[j];
-}
-
-// Computes the scores of one block of queries against `keys` keys, indexed by block of heads, key,
-// head and query. `q` and `k` point to the first query's and the first key's row. Each of the `n`
-// iterations computes a square of `side` by `side` scores, where `side` is 1 or 4.
-extern "C" __global__ void block_scores(const u32* q, const u32* k, u64 rows, u64 key_rows, u32 token_log, u32 low_log, u32 groups, u32 key_groups, u32 keys, u32 side, u32 part_log, u32 parts, u64 n, u32* out) {
-    u64 step = (u64)gridDim.x * blockDim.x;
-    BlockShape shape = {rows, key_rows, token_log, low_log, part_log, groups, key_groups, keys};
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        if (side == 4) score_square<4>(q, k, shape, parts, i, out);
-        else score_square<1>(q, k, shape, parts, i, out);
-    }
-}
-
 // The exponential tables have 2^WEIGHT_LOG rows.
 #define WEIGHT_LOG 14
 // log2 of the mark of a far key in a lean layer.
@@ -94,16 +52,27 @@ __device__ __forceinline__ bool in_any_row(u32 flag) {
 // Returns an exponential table's entry, or 0 beyond its end.
 __device__ __forceinline__ i32 exp_entry(const i32* table, u32 index) { return index >> WEIGHT_LOG == 0 ? table[index] : 0; }
 
+// The index of an indexed score whose key is masked.
+#define MASKED_INDEX ((1u << WEIGHT_LOG) - 1)
+
 // Writes the columns index, beyond, p and before of a key that is `index` below lambda, from column
-// `kind` on, adds the last two to the sums, and returns p. If `lean` is 1, there is no column beyond,
-// and a far key is marked in index and before. The cells of a key that is not `seen` are 0.
-__device__ __forceinline__ i32 put_weight(const u64* at, u32 kinds, u32 kind, u32 log, u64 cell, u32 index, const i32* exp_at, const i32* exp_before, i32& mass, i32& mass_before, u32 lean = 0, bool seen = true) {
-    u32 beyond = seen && index >> WEIGHT_LOG != 0, mark = beyond & lean;
-    i32 p = seen ? exp_entry(exp_at, index) : 0, before = seen ? exp_entry(exp_before, index) + (i32)(mark << FAR_MARK_LOG) : 0;
-    put(at, kinds, kind, log, cell, seen ? (index & ((1u << WEIGHT_LOG) - 1)) | mark << WEIGHT_LOG : 0);
-    if (!lean) put(at, kinds, kind + 1, log, cell, beyond);
-    put(at, kinds, kind + 2 - lean, log, cell, p);
-    put(at, kinds, kind + 3 - lean, log, cell, before);
+// `kind` on, adds the last two to the sums, and returns p. The cells of a key that is not `seen` are 0.
+//
+// The columns that exist decide the form. A lean layer lacks beyond, and marks a far key in index and
+// before. An indexed score has only index, which is then the whole distance.
+__device__ __forceinline__ i32 put_weight(const u64* at, u32 kinds, u32 kind, u32 log, u64 cell, u32 index, const i32* exp_at, const i32* exp_before, i32& mass, i32& mass_before, bool seen = true) {
+    i32 p = seen ? exp_entry(exp_at, index) : 0, before = seen ? exp_entry(exp_before, index) : 0;
+    if (column_of(at, kinds, kind + 2, log, cell)) {
+        bool beyond = seen && index >> WEIGHT_LOG != 0;
+        u32 mark = beyond && !column_of(at, kinds, kind + 1, log, cell);
+        before += (i32)(mark << FAR_MARK_LOG);
+        put(at, kinds, kind, log, cell, (i32)(seen ? (index & ((1u << WEIGHT_LOG) - 1)) | mark << WEIGHT_LOG : 0));
+        put(at, kinds, kind + 1, log, cell, beyond);
+        put(at, kinds, kind + 2, log, cell, p);
+        put(at, kinds, kind + 3, log, cell, before);
+    } else {
+        put(at, kinds, kind, log, cell, (i32)(seen ? index : MASKED_INDEX));
+    }
     mass += p;
     mass_before += before;
     return p;
@@ -117,11 +86,38 @@ __device__ __forceinline__ void put_normaliser(const u64* at, u32 kinds, u32 log
     put(at, kinds, 3, log, row, mass_before - whole - 1);
 }
 
+// The keys that one thread takes of a softmax row: every `step`-th of those that the query sees.
+struct RowKeys {
+    // The score of key j is `scores[j << log]`.
+    const i32* scores;
+    u32 log, shift, first, end, step;
+    // The keys between a link's last inherited one and the end of its page, which no query sees.
+    u32 gap_start, gap_len;
+
+    __device__ __forceinline__ bool is_in_gap(u32 j) const { return j - gap_start < gap_len; }
+
+    // Calls `visit` with each shifted score. A few loads are in flight at once, because a thread has
+    // little else to do.
+    template <typename VISIT>
+    __device__ __forceinline__ void for_each(VISIT visit) const {
+#pragma unroll 1
+        for (u32 j = first; j < end; j += 8 * step) {
+            i32 loaded[8];
+#pragma unroll
+            for (u32 k = 0; k < 8; k++) loaded[k] = j + k * step < end ? scores[(u64)(j + k * step) << log] : 0;
+#pragma unroll
+            for (u32 k = 0; k < 8; k++)
+                if (j + k * step < end && !is_in_gap(j + k * step)) visit(loaded[k] >> shift);
+        }
+    }
+};
+
 // Computes the softmax witness of one block of queries, and overwrites the scores with their
 // weights p. For every score, it writes the columns index (lambda minus the shifted score), beyond
 // (1 if that is outside the tables), p and before (the entries of `exp_at` and `exp_before`) and
-// sum (the score). For every query, it writes lambda (two parts) and the margins M - sum p
-// and sum before - M - 1, where M is `exp_at[0]`.
+// sum (the score). For every query, it writes lambda (two parts), the margins M - sum p
+// and sum before - M - 1, where M is `exp_at[0]`, the four columns of its sink, and the number of its
+// far keys, which only a lean layer has.
 //
 // Lambda is the smallest value, at least the largest visible shifted score, for which the weights
 // sum to at most M. A row is one query of one head, and there are `n` of them. Up to 32 threads
@@ -129,22 +125,18 @@ __device__ __forceinline__ void put_normaliser(const u64* at, u32 kinds, u32 log
 // the block's first key. `shift` is at least 1, so lambda and the indices fit in 32 bits.
 //
 // With a soft cap, the column sum comes from `uncapped`. With attention sinks, `sinks` has a
-// shifted score for each head, and every query has its four columns too. Otherwise they are null.
-// If `lean` is 1, keys have three columns, and a query's last column counts its far keys.
-extern "C" __global__ void block_softmax(i32* scores, const i32* uncapped, const i32* sinks, const i32* exp_at, const i32* exp_before, const u32* visible, u32 token_log, u32 low_log, u32 shift, u32 first_key, u32 keys, u32 lean, const u64* cells, const u64* sums, u64 n) {
+// shifted score for each head. Otherwise they are null.
+extern "C" __global__ void block_softmax(i32* scores, const i32* uncapped, const i32* sinks, const i32* exp_at, const i32* exp_before, const u32* visible, u32 token_log, u32 low_log, u32 shift, u32 first_key, u32 keys, u32 gap_start, u32 gap_len, const u64* cells, u32 log, const u64* sums, u64 n) {
     SHARED(i32, shared);
     u64 i = (u64)blockIdx.x * SOFTMAX_ROWS + threadIdx.x % SOFTMAX_ROWS;
-    u32 strand = threadIdx.x / SOFTMAX_ROWS, strands = blockDim.x / SOFTMAX_ROWS, row_log = token_log + low_log, apart = 1u << row_log;
-    u64 query = i & ((1ull << token_log) - 1), base = ((i >> row_log) * keys << row_log) + (i & (apart - 1));
+    u32 strand = threadIdx.x / SOFTMAX_ROWS, strands = blockDim.x / SOFTMAX_ROWS, row_log = token_log + low_log;
+    u64 query = i & ((1ull << token_log) - 1), base = ((i >> row_log) * keys << row_log) + (i & ((1u << row_log) - 1));
     // Threads beyond the last row have no keys, but take part in the shuffles and barriers.
     u32 first = i < n ? visible[2 * query] - first_key : 0, end = i < n ? visible[2 * query + 1] - first_key : 0;
-    const i32* own = scores + base;
+    const RowKeys own{scores + base, row_log, shift, first + strand, end, strands, gap_start - first_key, gap_len};
     bool owns_sink = sinks && i < n && strand == 0;
     i32 sink = owns_sink ? sinks[i >> token_log] : -(1 << 30), lambda = sink;
-    for (u32 j = first + strand; j < end; j += strands) {
-        i32 logit = own[(u64)j * apart] >> shift;
-        if (logit > lambda) lambda = logit;
-    }
+    own.for_each([&](i32 logit) { lambda = logit > lambda ? logit : lambda; });
     lambda = across_row<true>(lambda, shared);
     // The mass falls as lambda grows, and is zero at the tables' last row.
     NormaliserSearch search((1 << WEIGHT_LOG) - 1, (u32)exp_at[0]);
@@ -152,12 +144,9 @@ extern "C" __global__ void block_softmax(i32* scores, const i32* uncapped, const
     while (in_any_row(!search.is_done())) {
         u32 probe = (u32)lambda + (u32)search.probe;
         i32 mass = owns_sink ? exp_entry(exp_at, probe - (u32)sink) : 0;
-        for (u32 j = first + strand; j < end; j += strands) {
-            u32 index = probe - (u32)(own[(u64)j * apart] >> shift);
-            if (index >> WEIGHT_LOG == 0) mass += exp_at[index];
-        }
-        // A thread has at most 513 keys. Capping the share of each of up to 32 threads keeps the total
-        // from overflowing too.
+        own.for_each([&](i32 logit) { mass += exp_entry(exp_at, probe - (u32)logit); });
+        // A thread has little more than 1,024 keys, with weights of at most 2^20. Capping the share of
+        // each of up to 32 threads keeps the total from overflowing too.
         mass = across_row<false>((i32)smaller((u32)mass, 1u << 25), shared);
         if (!search.is_done()) search.record((u32)mass);
     }
@@ -167,74 +156,25 @@ extern "C" __global__ void block_softmax(i32* scores, const i32* uncapped, const
     i32 mass = 0, mass_before = 0;
 #pragma unroll 1
     for (u32 j = strand; i < n && j < keys; j += strands) {
-        u64 cell = base + (u64)j * apart;
-        bool seen = j >= first && j < end;
+        u64 cell = base + ((u64)j << row_log);
         i32 score = scores[cell];
-        u32 index = (u32)lambda - (u32)(score >> shift), log = row_log + token_log;
-        put(cells, 5 - lean, 4 - lean, log, cell, uncapped ? uncapped[cell] : score);
-        scores[cell] = put_weight(cells, 5 - lean, 0, log, cell, index, exp_at, exp_before, mass, mass_before, lean, seen);
+        put(cells, 5, 4, log, cell, uncapped ? uncapped[cell] : score);
+        scores[cell] = put_weight(cells, 5, 0, log, cell, (u32)lambda - (u32)(score >> shift), exp_at, exp_before, mass, mass_before, j >= first && j < end && !own.is_in_gap(j));
     }
     mass = across_row<false>(mass, shared);
     mass_before = across_row<false>(mass_before, shared);
     if (i >= n || strand != 0) return;
-    u32 kinds = sinks ? 8 : 4 + lean;
-    if (sinks) put_weight(sums, kinds, 4, row_log, i, (u32)lambda - (u32)sink, exp_at, exp_before, mass, mass_before, lean);
-    if (lean) {
-        put(sums, kinds, kinds - 1, row_log, i, mass_before >> FAR_MARK_LOG);
+    if (sinks) put_weight(sums, 9, 4, row_log, i, (u32)lambda - (u32)sink, exp_at, exp_before, mass, mass_before);
+    if (column_of(sums, 9, 8, row_log, i)) {
+        put(sums, 9, 8, row_log, i, mass_before >> FAR_MARK_LOG);
         mass_before &= (1 << FAR_MARK_LOG) - 1;
     }
-    put_normaliser(sums, kinds, row_log, i, lambda, (i32)search.whole, mass, mass_before);
+    put_normaliser(sums, 9, row_log, i, lambda, (i32)search.whole, mass, mass_before);
 }
 
-// Computes the output of SIDE consecutive queries in SIDE consecutive channels of one head, in
-// registers. `i` numbers these squares like the output.
-template <u32 SIDE>
-__device__ __forceinline__ void mix_square(const u32* weights, const u32* v, BlockShape s, u64 i, u32* out) {
-    typedef WordRun<SIDE> Side;
-    u32 query = (u32)(i * SIDE) & ((1u << s.token_log) - 1), head = (u32)(i * SIDE >> s.token_log) & ((1u << s.low_log) - 1);
-    u32 first = (u32)(i * SIDE >> (s.token_log + s.low_log)) * SIDE, inside = first & ((1u << s.part_log) - 1);
-    u32 part = (first >> s.part_log) / s.groups, group = (first >> s.part_log) % s.groups, apart = 1u << (s.token_log + s.low_log);
-    u64 stride = s.rows << s.low_log, key_stride = s.key_rows << s.low_log;
-    const u32* p = weights + (u64)group * s.keys * apart + (head << s.token_log) + query;
-    const u32* own = v + (((part * s.key_groups + group % s.key_groups) << s.part_log) + inside) * key_stride + head * s.key_rows;
-    Side sums[SIDE] = {};
-#pragma unroll 2
-    for (u32 key = 0; key < s.keys; key += SIDE) {
-        Side values[SIDE];
-#pragma unroll
-        for (u32 c = 0; c < SIDE; c++) values[c] = *(const Side*)(own + c * key_stride + key);
-#pragma unroll
-        for (u32 j = 0; j < SIDE; j++, p += apart) {
-            Side queries = *(const Side*)p;
-#pragma unroll
-            for (u32 e = 0; e < SIDE * SIDE; e++) sums[e / SIDE].w[e % SIDE] += values[e / SIDE].w[j] * queries.w[e % SIDE];
-        }
-    }
-#pragma unroll
-    for (u32 c = 0; c < SIDE; c++) *(Side*)(out + (first + c) * stride + head * s.rows + query) = sums[c];
-}
-
-// Computes the attention output sum_j p v for one block of queries. `v` points to the first key's
-// row, and `out` to the first query's row. Each of the `n` iterations computes a square of `side`
-// by `side` outputs, where `side` is 1 or 4.
-extern "C" __global__ void block_mix(const u32* weights, const u32* v, u64 rows, u64 key_rows, u32 token_log, u32 low_log, u32 groups, u32 key_groups, u32 keys, u32 side, u32 part_log, u64 n, u32* out) {
-    u64 step = (u64)gridDim.x * blockDim.x;
-    BlockShape shape = {rows, key_rows, token_log, low_log, part_log, groups, key_groups, keys};
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        if (side == 4) mix_square<4>(weights, v, shape, i, out);
-        else mix_square<1>(weights, v, shape, i, out);
-    }
-}
-
-// Computes one of the two parts of the values in fine attention: their FINE_BITS low bits if `limb`
-// is 0, and otherwise the rest.
-extern "C" __global__ void value_limbs(const i32* v, u32 limb, u64 n, i32* out) {
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) out[i] = part_of(v[i], FINE_BITS, limb, 2);
-}
-
-// Joins the weighted sums of those parts to the sum with 15 fractional bits. Writes the columns sum
-// (of the whole values), coarse, and the carry's limb of `carry_bits` bits and its rest.
+// Joins fine attention's weighted sums, of the values' FINE_BITS low bits and of their rest, to the sum
+// with 15 fractional bits. Writes the columns sum (of the whole values), coarse, and the carry's limb of
+// `carry_bits` bits and its rest.
 extern "C" __global__ void join_limb_sums(const i32* low, const i32* coarse, u64 rows, u32 token_log, u32 carry_bits, const u64* at, u32 log, u64 n, i32* out) {
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {

@@ -6,7 +6,11 @@
 // One row of the head. `source` is its row in the residual stream, or NO_INDEX for padding. Its
 // target's logit is committed minus `best_offset`. Its listed tokens are those from
 // `first_listed` to before `end_listed`.
-struct HeadRow { u32 source, target, best_offset, first_listed, end_listed; Noise noise; };
+//
+// A row with a mask has a bit for each token in `allowed`. A bounded row has a bound for each token in
+// `bounds`, which takes the place of the target's logit, the noise and the rule for ties. Otherwise those
+// are null.
+struct HeadRow { const u32* allowed; const i32* bounds; u32 source, target, best_offset, first_listed, end_listed; Noise noise; u32 unused; };
 
 // A listed token, whose gap plus `offset` must be 0. The tokens of a row are sorted by id.
 struct ListedToken { u32 id; i32 offset; };
@@ -38,6 +42,7 @@ extern "C" __global__ void target_logits(const i32* acc, const i32* bias, const 
         HeadRow row = head_rows[i];
         i64 logit = (i64)acc[row.target * rows + i] + (bias ? bias[row.target] : 0);
         if (row.noise.scale) logit += noise_of_token(gumbel, row.noise, row.target);
+        if (row.bounds) logit = 0;
         best[i] = logit;
         put(at, 2, 0, log, i, (logit - row.best_offset) & 65535);
         put(at, 2, 1, log, i, (logit - row.best_offset) >> 16);
@@ -83,12 +88,12 @@ extern "C" __global__ void logit_gaps(const i32* uncapped, const i32* acc, const
                 logit += noise_from_word(gumbel, row.noise.scale, words.word[k]);
                 is_wrong |= largest - logit >= GAP_LIMIT;
             }
-            i64 gap = largest - logit - (token < row.target);
-            if (next < row.end_listed && listed[next].id == token) {
-                gap += listed[next++].offset;
-                is_wrong |= gap != 0;
-            }
-            is_wrong |= gap < 0;
+            i64 gap = row.bounds ? row.bounds[token] - logit : largest - logit - (token < row.target);
+            bool is_listed = next < row.end_listed && listed[next].id == token;
+            if (is_listed) gap += listed[next++].offset;
+            // A token that the mask forbids may have any logit, but cannot be the target.
+            bool is_allowed = !row.allowed || row.allowed[token / 32] >> token % 32 & 1;
+            is_wrong |= is_listed || token == row.target ? gap != 0 || !is_allowed : gap < 0 && is_allowed;
             u64 cell = (((r >> token_log) * tokens + token) << token_log) | (r & ((1ull << token_log) - 1));
             put(at, kinds, 0, log, cell, gap & ((1 << low_bits) - 1));
             put(at, kinds, 1, log, cell, gap >> low_bits);

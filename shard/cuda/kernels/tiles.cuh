@@ -85,7 +85,7 @@ __device__ __forceinline__ void multiply_stage(LaneSums& sums, const Piece* left
             for (u32 j = 0; j < 4; j++) {
                 u32 b0 = pairs[j / 2].w[j % 2 * 2], b1 = pairs[j / 2].w[j % 2 * 2 + 1];
                 if (SIGNED >> j & 1) tensor_add(sums.at[i][j], a.w, b0, b1);
-                else tensor_add_unsigned(sums.at[i][j], a.w, b0, b1);
+                else tensor_add<true, false>(sums.at[i][j], a.w, b0, b1);
             }
         }
     }

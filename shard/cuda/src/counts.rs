@@ -213,7 +213,13 @@ pub fn count_groups(
                 (GroupEvent::Proved, Some(span)) => after_step(span.start),
                 _ => {}
             };
-            prove_blank_group(backend, model, input, group.index(), &on_event)?;
+            prove_blank_group(
+                backend,
+                model,
+                &input.clone().into(),
+                group.index(),
+                &on_event,
+            )?;
         }
         Ok(())
     })

@@ -15,7 +15,7 @@ use crate::toy::Prng;
 use crate::weights::{Matrix, SegmentWeights, segment_shapes, split_into_digits};
 use crate::wide;
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::descriptor::{Descriptor, SectionError, Sections};
 use obelysk_protocol::circuit::encode::encode;
 use std::path::Path;
 use std::str::FromStr;
@@ -148,6 +148,21 @@ impl RandomModel {
             model.positions = model.positions.max(positions);
         }
         self
+    }
+
+    /// Gives an int16 decoder fine or standard attention. Either gets the circuits that allow layer
+    /// features, so that the two compare fairly.
+    ///
+    /// # Errors
+    /// [`SectionError`] if the model cannot have layer features.
+    pub fn with_fine_attention(mut self, is_fine: bool) -> Result<Self, SectionError> {
+        if self.descriptor.int16().is_some() {
+            (self.descriptor).set_sections(&Sections::default().with_one_witness())?;
+        }
+        if let Descriptor::Language(model) = &mut self.descriptor {
+            model.set_fine_attention(is_fine);
+        }
+        Ok(self)
     }
 
     /// Writes a folder that [`StoredModel`](crate::StoredModel) opens as this model. The folder

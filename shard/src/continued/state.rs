@@ -3,16 +3,16 @@
 use super::invalid;
 use crate::group::state::commit_layers;
 use crate::hidden_state::{is_in_range, state_len};
-use crate::job::{Backend, JobError, LoadedModel};
+use crate::job::{Backend, JobError, JobInput, LinkRun, LoadedModel, job_hidden_after};
 use crate::prover::group_tree::GroupTree;
-use obelysk_model::infer::int16::{self, LayerState};
+use obelysk_model::infer::int16::LayerState;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::continued::{Answer, Prefix, Text, layers_with_state};
 use obelysk_protocol::circuit::descriptor::{DeltaRule, Descriptor};
 use obelysk_protocol::circuit::int16::delta;
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::transcript::{Digest, HashSuite};
-use obelysk_protocol::verifier::continued::check_model;
+use obelysk_protocol::verifier::continued::{StateTree, check_model};
 use obelysk_protocol::verifier::statement::check_text;
 use obelysk_protocol::verifier::{Checkpoint, Registration};
 use std::collections::BTreeMap;
@@ -161,7 +161,7 @@ impl History {
         self.texts().map(split_off).collect()
     }
 
-    /// Runs one group over all rows, on the CPU. It takes the hidden state before the group, and
+    /// Runs one group over all rows. It takes the hidden state before the group, and
     /// leaves the one after it. `on_part` is called whenever a part has passed a segment.
     ///
     /// # Errors
@@ -187,23 +187,26 @@ impl History {
         let head = decoder.layers.len() + 1;
         // All parts pass through a segment before the next, so that its weights are read once.
         for segment in segments.start..segments.end.min(head) {
-            let weights = model.model.segment(segment)?;
-            for (text, stream) in self.texts().zip(&mut streams) {
-                if let Some(layer) = segment.checked_sub(1) {
-                    let state: &mut LayerState = layers.entry(layer).or_default();
-                    let cache = model.model.products();
-                    let (trace, features) =
-                        int16::layer_of_link(decoder, layer, &weights, stream, text, state, cache)?;
-                    // No proof follows. On a node, the products would let other clients confirm a guess
-                    // of this text by its speed.
-                    if let Some(products) = cache {
-                        products.release_proved(text.input, segment..segment + 1);
-                    }
-                    *stream = trace.output_state();
-                    *state = features.state.map(|it| it.state).unwrap_or_default();
-                } else {
-                    check_text(descriptor, text)?;
-                    *stream = int16::embed_text(decoder, &weights, text)?.x;
+            for ((input, prefix), stream) in self.parts.iter().zip(&mut streams) {
+                let parent = GroupState {
+                    group,
+                    layers: layers.clone(),
+                    tree: None,
+                    tree_bytes: 0,
+                };
+                let link = &LinkRun::new(&registration, prefix.clone(), None, vec![parent]);
+                let link = Some(link);
+                let job = JobInput { input, link };
+                check_text(descriptor, job.text())?;
+                *stream =
+                    job_hidden_after(backend, model, job, segment, stream)?.unwrap_or_default();
+                if let Some((layer, link)) = segment.checked_sub(1).zip(link) {
+                    layers.insert(layer, link.layer(StateTree::Own, layer).clone());
+                }
+                // No proof follows. On a node, the products would let other clients confirm a guess
+                // of this text by its speed.
+                if let Some(products) = model.model.products() {
+                    products.release_proved(input, segment..segment + 1);
                 }
                 on_part();
             }
@@ -240,7 +243,7 @@ impl TextState {
         }
     }
 
-    /// Computes the state of a checkpoint again, with one forward pass on the CPU.
+    /// Computes the state of a checkpoint again, with one forward pass.
     ///
     /// # Errors
     /// [`JobError`] if the weights cannot be read, or the model does not give this checkpoint.
@@ -301,7 +304,7 @@ impl TextState {
         &self.checkpoint
     }
 
-    pub(super) fn groups(&self) -> &[GroupState] {
+    pub(crate) fn groups(&self) -> &[GroupState] {
         &self.groups
     }
 

@@ -126,7 +126,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 Ok((claims, phases.time("open", run_open)?))
             };
             let (claims, (opening, closing)) =
-                model.preparing(backend, input, &span, next_span, prove_and_open)?;
+                model.preparing(backend, input.into(), &span, next_span, prove_and_open)?;
             let _ = next.send(next_start(statement.mode, seeds.start, closing));
             (self.prover.progress)(span.len());
             opened.push((claims, opening));

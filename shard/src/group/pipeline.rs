@@ -213,7 +213,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     pub fn next_span(&self, index: usize) -> Option<NextSpan> {
         self.spans.get(index).map(|next| NextSpan {
             span: next.span.clone(),
-            needs_witness: next.cached.is_none() && self.prover.link.is_none(),
+            needs_witness: next.cached.is_none(),
         })
     }
 
@@ -226,7 +226,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let span = group.spans().first()?.clone();
         Some(NextSpan {
             span,
-            needs_witness: needs_witness && self.prover.link.is_none(),
+            needs_witness,
         })
     }
 
@@ -323,7 +323,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             let next_span = self.next_span(index + 1);
             let output = self
                 .model
-                .preparing(self.backend, input, span, next_span, run)?;
+                .preparing(self.backend, job.text(), span, next_span, run)?;
             state = HiddenState {
                 values: Arc::new(output.values),
                 on_device: output.on_device.map(Arc::new),
@@ -459,7 +459,13 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             )
         };
         let committed = self.phases.time("commit", || {
-            model.preparing(self.backend, input, &assigned.span, next_span, run_commit)
+            model.preparing(
+                self.backend,
+                job_input.text(),
+                &assigned.span,
+                next_span,
+                run_commit,
+            )
         })?;
         assigned.memo = memo;
         assigned.witness_bytes = committed.bytes_without_codewords();
@@ -683,8 +689,13 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             let reduction = phases.time("open", run_reduce)?;
             Ok((committed, claims, reduction))
         };
-        let (mut committed, claims, reduction) =
-            model.preparing(backend, input, &span, next_span, prove_and_reduce)?;
+        let (mut committed, claims, reduction) = model.preparing(
+            backend,
+            job_input.text(),
+            &span,
+            next_span,
+            prove_and_reduce,
+        )?;
         let Reduction {
             rows,
             closing,
@@ -763,7 +774,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 symbols.extend(answer_oracles(backend, &params, &states, positions.wide()));
                 Ok::<_, JobError>(symbols)
             };
-            trees.push(model.preparing(backend, input, &span, next_span, answer)?);
+            trees.push(model.preparing(backend, job_input.text(), &span, next_span, answer)?);
             // The next span's tiles can then take the same memory.
             if self.settings.evicts_tiles
                 && backend.own_memory().is_none()

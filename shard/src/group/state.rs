@@ -4,15 +4,14 @@
 
 use super::value_tree::{SpanParts, ValueTreeBuilder};
 use crate::job::{Backend, LinkRun};
+use crate::kernels::layer::state_row_count;
 use crate::kernels::{CodeShape, CommitKernels};
 use crate::prover::commitment::CommittedValues;
 use crate::prover::group_tree::GroupTree;
 use crate::prover::joint_tree::JointTree;
 use crate::registration::code_shape;
-use crate::witness::int16::state_cells;
 use obelysk_model::infer::int16::LayerState;
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::continued::StateOracle;
 
@@ -23,15 +22,9 @@ fn lay_out<B: Backend>(
     layers: &[&LayerState],
 ) -> CommittedValues<B> {
     let code = code_shape(descriptor);
-    let mut cells: Vec<M31> = Vec::new();
-    for layer in layers {
-        for page in layer.pages() {
-            cells.extend(state_cells(page));
-        }
-        cells.resize(cells.len().next_multiple_of(1 << code.h), M31::default());
-    }
-    let rows = cells.len() >> code.h;
-    CommittedValues::in_joint_tree(code, backend.base(cells), rows, None)
+    let row_log = code.h as usize;
+    let rows = state_row_count(layers, row_log);
+    CommittedValues::in_joint_tree(code, backend.state_rows(layers, row_log), rows, None)
 }
 
 /// Returns the joint tree of a group's layers that have a state, unless there are none. Each layer

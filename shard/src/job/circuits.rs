@@ -2,7 +2,7 @@
 //! circuit is built while the previous segment is committed, and is retained for the proof.
 
 use super::{Backend, Committed, JobInput, LoadedModel, run};
-use obelysk_protocol::circuit::continued::Text;
+use obelysk_protocol::circuit::continued::{Prefix, Text};
 use obelysk_protocol::circuit::short_block::ShortCircuit;
 use obelysk_protocol::circuit::{Circuit, PublicInput};
 use obelysk_protocol::field::M31;
@@ -31,6 +31,7 @@ impl SegmentCircuit {
 /// The circuits of a span's segments, built before the span needed them.
 pub(super) struct PrebuiltCircuits {
     input: PublicInput,
+    prefix: Option<Prefix>,
     span: Range<usize>,
     circuits: Vec<SegmentCircuit>,
 }
@@ -43,21 +44,21 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
     pub(super) fn prebuilding<T>(
         &self,
         backend: &B,
-        input: &PublicInput,
+        text: Text<'_>,
         next: Option<&Range<usize>>,
         work: impl FnOnce() -> T,
     ) -> T {
         let Some(span) = next.filter(|_| backend.own_memory().is_some()) else {
             return work();
         };
-        let build = || self.build_circuits(input.into(), span);
+        let build = || self.build_circuits(text, span);
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().spawn_scoped(scope, build);
             let result = work();
             let circuits = thread
                 .ok()
                 .and_then(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)));
-            self.store_prebuilt(input, span, circuits);
+            self.store_prebuilt(text, span, circuits);
             result
         })
     }
@@ -65,24 +66,22 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
     /// Returns the circuits of a span's segments, or `None` if the input is invalid.
     pub(super) fn take_circuits(
         &self,
-        input: &PublicInput,
+        text: Text<'_>,
         span: &Range<usize>,
     ) -> Option<Vec<SegmentCircuit>> {
-        let prebuilt = self
-            .lock_prebuilt()
-            .take_if(|prebuilt| prebuilt.span == *span && prebuilt.input == *input);
+        let prebuilt = self.lock_prebuilt().take_if(|prebuilt| {
+            prebuilt.span == *span
+                && prebuilt.input == *text.input
+                && prebuilt.prefix.as_ref() == text.prefix
+        });
         prebuilt
             .map(|prebuilt| prebuilt.circuits)
-            .or_else(|| self.build_circuits(input.into(), span))
+            .or_else(|| self.build_circuits(text, span))
     }
 
     /// Bounds the size of a span's witness before it is computed, and keeps its circuits for that.
     pub(crate) fn witness_bytes(&self, job: JobInput<'_>, span: &Range<usize>) -> usize {
-        // The CPU computes the witness of a link, and builds its circuits then.
-        let circuits = match job.link {
-            None => self.take_circuits(job.input, span),
-            Some(_) => self.build_circuits(job.text(), span),
-        };
+        let circuits = self.take_circuits(job.text(), span);
         let cells = |circuit: &Circuit| -> usize {
             let columns = circuit.columns.iter().map(|column| column.log_size);
             let sums = circuit.sums.iter().map(|sum| sum.log_size);
@@ -90,7 +89,7 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         };
         // A shortened witness is smaller, and replaces the whole one.
         let cells: usize = circuits.iter().flatten().map(|c| cells(&c.whole)).sum();
-        self.store_prebuilt(job.input, span, circuits.filter(|_| job.link.is_none()));
+        self.store_prebuilt(job.text(), span, circuits);
         size_of::<M31>() * cells
     }
 
@@ -111,12 +110,13 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
 
     fn store_prebuilt(
         &self,
-        input: &PublicInput,
+        text: Text<'_>,
         span: &Range<usize>,
         circuits: Option<Vec<SegmentCircuit>>,
     ) {
         *self.lock_prebuilt() = circuits.map(|circuits| PrebuiltCircuits {
-            input: input.clone(),
+            input: text.input.clone(),
+            prefix: text.prefix.cloned(),
             span: span.clone(),
             circuits,
         });

@@ -1,6 +1,6 @@
 //! Carries what the steps of a link of a continued proof need besides its own rows.
 
-use crate::continued::GroupState;
+use crate::continued::{GroupState, TextState};
 use crate::prover::group_tree::GroupTree;
 use obelysk_model::infer::int16::LayerState;
 use obelysk_protocol::circuit::PublicInput;
@@ -10,7 +10,7 @@ use obelysk_protocol::verifier::{Checkpoint, Registration};
 use std::sync::{Arc, OnceLock};
 
 /// The state of a layer without attention, and that of the parent of a first link.
-static NO_STATE: LayerState = LayerState::new(Vec::new());
+pub(super) static NO_STATE: LayerState = LayerState::new(Vec::new());
 
 /// A link while it is proved. Its groups fill in their parts of its state as they are committed.
 pub struct LinkRun {
@@ -41,6 +41,14 @@ impl LinkRun {
         }
     }
 
+    /// Like [`Self::new`], in a process that has the parent's whole state.
+    #[must_use]
+    pub fn after(model: &Registration<'_>, prefix: Prefix, parent: Option<&TextState>) -> Self {
+        let checkpoint = parent.map(|parent| parent.checkpoint().clone());
+        let inherited = parent.map_or(&[][..], TextState::groups).to_vec();
+        Self::new(model, prefix, checkpoint, inherited)
+    }
+
     /// Returns a layer's keys and values. Its own exist once its witness has been computed.
     pub(crate) fn layer(&self, tree: StateTree, layer: usize) -> &LayerState {
         let state = match tree {
@@ -67,7 +75,8 @@ impl LinkRun {
     }
 
     /// Returns the link's part of the statement, once all groups are committed.
-    pub(crate) fn statement(&self) -> Link {
+    #[must_use]
+    pub fn statement(&self) -> Link {
         let trees = self.trees.iter().map(OnceLock::get);
         let roots = trees.map(|tree| tree.map(|it| it.root()).unwrap_or_default());
         Link::new(self.prefix.clone(), self.parent.clone(), roots.collect())

@@ -6,7 +6,8 @@
 //! the same choices, however fast the second thread is.
 
 use super::{Backend, LoadedModel, registered_span, weight_rows};
-use obelysk_protocol::circuit::{PublicInput, Segments};
+use obelysk_protocol::circuit::Segments;
+use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::transcript::HashSuite;
 use std::ops::Range;
 use std::panic::resume_unwind;
@@ -24,17 +25,17 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
     pub(crate) fn preparing<T>(
         &self,
         backend: &B,
-        input: &PublicInput,
+        text: Text<'_>,
         current: &Range<usize>,
         next: Option<NextSpan>,
         work: impl FnOnce() -> T,
     ) -> T {
         let to_load = next.as_ref().map(|next| &next.span);
         let to_build = next.as_ref().filter(|next| next.needs_witness).and(to_load);
-        let work = || self.prebuilding(backend, input, to_build, work);
+        let work = || self.prebuilding(backend, text, to_build, work);
         self.prefetching(
             backend,
-            self.registered.segments(input),
+            self.registered.segments(text.input),
             current,
             to_load,
             work,

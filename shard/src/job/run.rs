@@ -4,6 +4,7 @@
 //! CPU then repeats the segment without it. If the CPU fails too, its error describes the input. If
 //! it succeeds, the backend is at fault, and its `report_missed_witness` is called.
 
+use super::link::NO_STATE;
 use super::values::witness_columns;
 use super::{
     Backend, JobError, JobInput, LinkRun, LoadedModel, SegmentTrace, check_state_len, forward_text,
@@ -28,10 +29,8 @@ use obelysk_protocol::circuit::{
 };
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::HashSuite;
-use obelysk_protocol::verifier::aggregate::check_input;
 use obelysk_protocol::verifier::continued::StateTree;
 use obelysk_protocol::verifier::statement::check_text;
-use std::ops::Range;
 use std::sync::LazyLock;
 
 /// The tables from which all circuits are built. They cache the rotary coefficients of the most
@@ -142,37 +141,8 @@ impl<'a> SegmentRun<'a> {
 
     /// Returns whether the backend computes this segment's witness and the input is valid.
     pub fn runs_on<B: Backend>(&self, backend: &B) -> bool {
-        self.suits(backend) && !self.has_output_gate(self.segment)
-    }
-
-    /// Like [`Self::runs_on`], for at least one segment of the span that this one begins.
-    pub fn span_runs_on<B: Backend>(&self, backend: &B, mut span: Range<usize>) -> bool {
-        self.suits(backend) && span.any(|segment| !self.has_output_gate(segment))
-    }
-
-    /// Returns whether a segment is a delta slice or gated attention, which have no witness kernels.
-    pub fn has_output_gate(&self, segment: usize) -> bool {
-        let pass = self.segments().pass(segment);
-        (self.model.descriptor().int16().zip(pass))
-            .is_some_and(|(model, pass)| model.layers[pass.layer].unpack().has_output_gate())
-    }
-
-    /// Returns whether the backend has kernels for such a proof, and the input is valid.
-    fn suits<B: Backend>(&self, backend: &B) -> bool {
         // Only a backend with a multiplier reads the registered weights in the forward pass.
-        // Its kernels know no inherited keys.
-        backend.multiplier().is_some()
-            && self.link.is_none()
-            && self.is_input_valid()
-            && !self.is_masked_head()
-    }
-
-    /// Returns whether this is a head with masks or bounds, whose gaps the kernels do not compute.
-    fn is_masked_head(&self) -> bool {
-        (circuit::lists::has_masks(self.input)
-            || circuit::lists::has_bounds(self.input)
-            || circuit::padded::announced_class(self.input).is_some())
-            && self.segment + 1 == self.segments().count()
+        backend.multiplier().is_some() && self.is_input_valid()
     }
 
     fn circuit(&self) -> Result<Circuit, JobError> {
@@ -196,7 +166,7 @@ impl<'a> SegmentRun<'a> {
             }
             Descriptor::Encoder(_) | Descriptor::Language(_) => true,
         };
-        check_input(descriptor, input).is_ok()
+        check_text(descriptor, self.text_of(input)).is_ok()
             && input.hidden_tokens() == 0
             && self.segment < self.segments().count()
             && self.input_state.len() == state_len(descriptor, input, self.segment)
@@ -218,6 +188,11 @@ impl<'a> SegmentRun<'a> {
             let mut values = backend.segment_witness(input, weights, random_rows)?;
             // The backend's own copy may keep the dropped rows, because nothing compares it.
             values.x = self.canonical(values.x);
+            if let Some((link, (_, pass))) = self.link.zip(self.int16_pass())
+                && let Some(state) = &values.link_state
+            {
+                link.set_layer(pass.layer, state);
+            }
             Ok(values)
         };
         let input = self.input;
@@ -268,13 +243,18 @@ impl<'a> SegmentRun<'a> {
             },
             Descriptor::Language(model) => {
                 let pass = self.segments().pass(self.segment);
+                let layer = pass.as_ref().map_or(0, |pass| pass.layer);
+                let text = self.text_of(input);
+                let parent = self.link.map(|link| link.layer(StateTree::Parent, layer));
                 let input = Int16Input {
                     model,
-                    layer: pass.as_ref().map_or(0, |pass| pass.layer),
+                    layer,
                     input,
+                    prefix: text.prefix,
+                    parent: parent.unwrap_or(&NO_STATE),
                     circuit,
                     tables,
-                    positions: &int16::positions_of(input),
+                    positions: &text.positions(),
                     x,
                 };
                 // Backends that know neither passes nor features still get the plain layers.

@@ -54,8 +54,8 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
     let first = SegmentRun::new(model, job, span.start, input_state);
     let mut missed = None;
     if let Some(kernels) = backend.span_kernels()
-        && first.span_runs_on(backend, span.clone())
-        && let Some(circuits) = model.take_circuits(job.input, &span)
+        && first.runs_on(backend)
+        && let Some(circuits) = model.take_circuits(job.text(), &span)
     {
         match compute_on_backend(backend, kernels, model, &first, circuits)? {
             Ok(witness) => return Ok(witness),
@@ -121,15 +121,6 @@ fn compute_on_backend<S: HashSuite, B: Backend>(
         } else {
             kernels.later_layer_backend()
         };
-        if run.has_output_gate(segment) {
-            let witness = run.on_cpu(backend, None)?;
-            let memo = &mut WitnessMemo::default();
-            let layer = values::load_witness(&layer_backend, descriptor, witness, memo);
-            layers.push(layer.columns);
-            output_state = layer.output_state;
-            device_state = None;
-            continue;
-        }
         let weights = kernels.layer_weights(oracle.values(), oracle.digits(), range.clone());
         let with_input = device_state.and_then(|state| layer_backend.receiving(&state));
         let backend = with_input.as_ref().unwrap_or(&layer_backend);
@@ -169,10 +160,8 @@ pub(crate) fn span_output<S: HashSuite, B: Backend>(
     mut span: Range<usize>,
     input_state: &[i32],
 ) -> Result<SpanOutput<B>, JobError> {
-    let first = SegmentRun::new(model, job, span.start, input_state);
-    let has_kernels = span.clone().any(|segment| !first.has_output_gate(segment));
-    if backend.span_kernels().is_some() && job.link.is_none() && has_kernels {
-        // These kernels write the witness in any case. They know no inherited keys.
+    if backend.span_kernels().is_some() {
+        // These kernels write the witness in any case.
         let memo = &mut WitnessMemo::default();
         let witness = compute_witness(backend, model, job, span, input_state, memo)?;
         return Ok(SpanOutput {

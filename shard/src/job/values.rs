@@ -16,7 +16,7 @@ use obelysk_model::infer::int16::{self, padded_rows};
 use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::short_block::ShortCircuit;
-use obelysk_protocol::circuit::{Circuit, LayerForm, PublicInput};
+use obelysk_protocol::circuit::{Circuit, PublicInput};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
@@ -49,7 +49,7 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
     let run = SegmentRun::new(model, job, segment, input_state);
     let mut missed = None;
     if run.runs_on(backend)
-        && let Some(mut circuits) = model.take_circuits(job.input, &(segment..segment + 1))
+        && let Some(mut circuits) = model.take_circuits(job.text(), &(segment..segment + 1))
         && let Some(circuit) = circuits.pop()
     {
         match compute_on_backend(backend, model, &run, &circuit.whole, circuit.short.as_ref())? {
@@ -127,17 +127,14 @@ pub fn hidden_after<S: HashSuite, B: Backend>(
 }
 
 /// Like [`hidden_after`], also for a link of a continued proof.
-pub(super) fn job_hidden_after<S: HashSuite, B: Backend>(
+pub(crate) fn job_hidden_after<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
     job: JobInput<'_>,
     segment: usize,
     input_state: &[i32],
 ) -> Result<Option<Vec<i32>>, JobError> {
-    let run = SegmentRun {
-        form: LayerForm::Plain,
-        ..SegmentRun::new(model, job, segment, input_state)
-    };
+    let run = SegmentRun::new(model, job, segment, input_state);
     let Some(circuit) = run.circuit_for(backend) else {
         return run.state_on_cpu(backend, None);
     };

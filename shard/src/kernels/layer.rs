@@ -5,8 +5,11 @@ use super::CommitKernels;
 use super::compact::CompactWitness;
 use super::groups::SpanKernels;
 use super::proof::ProofKernels;
+use crate::witness::int16::state_cells;
+use obelysk_model::infer::int16::LayerState;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::attention::ExpTables;
+use obelysk_protocol::circuit::continued::{Prefix, Text};
 use obelysk_protocol::circuit::descriptor::{
     Decoder, DecoderLayer, Encoder, Int16Model, LayerSpec,
 };
@@ -72,8 +75,12 @@ pub struct Int16Input<'a> {
     pub model: &'a Int16Model,
     /// The zero-based index of the layer.
     pub layer: usize,
-    /// The token sequences.
+    /// The token sequences, or a link's own rows.
     pub input: &'a PublicInput,
+    /// The rest of a link's text.
+    pub prefix: Option<&'a Prefix>,
+    /// The layer's keys and values, or its slots, in a link's parent. Otherwise it is empty.
+    pub parent: &'a LayerState,
     /// The layer's circuit, built from `model` and `input`.
     pub circuit: &'a Circuit,
     /// The tables that the circuit was built with.
@@ -82,6 +89,25 @@ pub struct Int16Input<'a> {
     pub positions: &'a [u32],
     /// The input residual stream, with `width` values per token row.
     pub x: &'a [i32],
+}
+
+impl<'a> Int16Input<'a> {
+    /// Returns the rows, with those that a link inherits.
+    #[must_use]
+    pub const fn text(&self) -> Text<'a> {
+        Text {
+            input: self.input,
+            prefix: self.prefix,
+        }
+    }
+}
+
+/// Returns the number of committed rows of these states. Each starts a new row.
+#[must_use]
+pub fn state_row_count(layers: &[&LayerState], row_log: usize) -> usize {
+    let cells = |layer: &LayerState| layer.bytes() / size_of::<i16>();
+    let rows = layers.iter().map(|it| cells(it).div_ceil(1 << row_log));
+    rows.sum()
 }
 
 /// The inputs of any segment of any kind of model. The token ids must be inside the vocabulary, and
@@ -173,6 +199,8 @@ pub struct LayerValues<K: LayerKernels + ?Sized> {
     pub x: Option<Vec<i32>>,
     /// The backend's copy of `x`, for [`LayerKernels::receiving`].
     pub state: Option<<K as CommitKernels>::Base>,
+    /// The layer's keys and values, or its slots, after a link's rows.
+    pub link_state: Option<LayerState>,
 }
 
 /// A segment's committed columns and the rows of its sums, in the backend's memory.
@@ -207,6 +235,18 @@ pub trait LayerKernels: CommitKernels + ProofKernels {
             rows,
             beside: extra_column_bytes,
         }
+    }
+
+    /// Lays the states of layers out as [`state_row_count`] committed rows.
+    fn state_rows(&self, layers: &[&LayerState], row_log: usize) -> <Self as CommitKernels>::Base {
+        let mut cells: Vec<M31> = Vec::with_capacity(state_row_count(layers, row_log) << row_log);
+        for layer in layers {
+            for page in layer.pages() {
+                cells.extend(state_cells(page));
+            }
+            cells.resize(cells.len().next_multiple_of(1 << row_log), M31::default());
+        }
+        self.base(cells)
     }
 
     /// Compacts the columns and rows into as few bytes as possible, to save memory while other

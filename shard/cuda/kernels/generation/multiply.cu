@@ -48,9 +48,9 @@ struct Products {
 
     static __device__ __forceinline__ void add_plane(i32 (&low)[4], i32 (&high)[4], const Bytes16& top, const Bytes16& bottom, const Digits& x) {
         const u32 first[4] = {top.x, bottom.x, top.y, bottom.y}, second[4] = {top.z, bottom.z, top.w, bottom.w};
-        tensor_add_unsigned(low, first, x.low.x, x.low.y);
+        tensor_add<true, false>(low, first, x.low.x, x.low.y);
         tensor_add(high, first, x.high.x, x.high.y);
-        tensor_add_unsigned(low, second, x.low.z, x.low.w);
+        tensor_add<true, false>(low, second, x.low.z, x.low.w);
         tensor_add(high, second, x.high.z, x.high.w);
     }
 

@@ -193,6 +193,7 @@ impl<D: Device> CudaBackend<D> {
         }
         self.clear_constants();
         self.retained.clear();
+        self.pages.clear();
         self.memory.release();
         or_abort(retry())
     }

@@ -32,6 +32,7 @@ mod monomials;
 mod multi_gpu;
 mod multiply;
 mod overlapped;
+mod pages;
 mod pool;
 mod poseidon;
 mod program;
@@ -67,6 +68,7 @@ use launch::Buffer;
 use layer::{RetainedResults, RetainedSpan};
 use memory::DeviceMemory;
 use multi_gpu::{GpuGroup, SHARD_MIN_LOG};
+use pages::PageCache;
 use poseidon::PoseidonCache;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -86,6 +88,8 @@ pub struct CudaBackend<D: Device> {
     input_state: Option<Buffer<D>>,
     /// The results that make witnesses quick to compute again.
     retained: Arc<RetainedResults<D>>,
+    /// The keys and values of continued proofs.
+    pages: Arc<PageCache<D>>,
     /// The span whose results are retained, if this backend was created for one.
     retained_span: Option<Arc<RetainedSpan<D>>>,
     /// The memory for one upload of weights, if this backend was created to load them ahead.
@@ -115,6 +119,7 @@ impl<D: Device> Clone for CudaBackend<D> {
             constants,
             input_state,
             retained: self.retained.clone(),
+            pages: self.pages.clone(),
             retained_span: self.retained_span.clone(),
             poseidon: self.poseidon.clone(),
             reserved_weights: self.reserved_weights.clone(),
@@ -141,6 +146,7 @@ impl<D: Device> CudaBackend<D> {
             poseidon: Arc::default(),
             input_state: None,
             retained: Arc::default(),
+            pages: Arc::default(),
             retained_span: None,
             reserved_weights: None,
             memory_limit: usize::MAX,
@@ -168,12 +174,12 @@ impl<D: Device> CudaBackend<D> {
     }
 
     /// Like [`Self::free_bytes`], with the memory that a failed allocation takes from the retained
-    /// results.
+    /// results and the cached pages.
     fn available_bytes(&self) -> usize {
         let available = self
             .memory
             .free_bytes()
-            .saturating_add(self.retained.bytes());
+            .saturating_add(self.retained.bytes() + self.pages.bytes());
         available.min(self.memory_limit)
     }
 

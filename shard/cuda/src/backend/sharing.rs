@@ -24,11 +24,12 @@ impl<D: Device> CudaBackend<D> {
         }
     }
 
-    /// Returns the memory that the pools retain for later buffers, and that of retained products, to
-    /// the devices.
+    /// Returns the memory that the pools retain for later buffers, and that of retained products and
+    /// cached pages, to the devices.
     pub fn release_pooled_memory(&self) {
         for gpu in self.gpus() {
             gpu.retained.clear();
+            gpu.pages.clear();
             gpu.memory.release();
         }
     }

@@ -3,15 +3,16 @@
 use super::layer::{EstimateError, job_error};
 use super::sample_group::{GroupEvent, prove_group_alone};
 use super::traced_weights::segment_bytes;
+use super::{SampleSize, SampleText};
 use crate::{CudaBackend, Device, attempt};
 use obelysk_model::source::Segment;
 use obelysk_model::store::StoreError;
 use obelysk_model::weights::{Matrix, segment_shapes};
 use obelysk_model::{SegmentWeights, WeightSource};
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::circuit::{PublicInput, segment_count};
+use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::transcript::{Blake2s, Digest};
-use obelysk_protocol::verifier::groups::{Groups, ProofLayout};
+use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_shard::group::weight_cache_bytes;
 use obelysk_shard::hidden_state::state_len;
@@ -119,16 +120,21 @@ impl<'a, D: Device> BlankGroup<'a, D> {
             .sum()
     }
 
+    /// Returns a text of this size for the group's model.
+    pub(super) fn text(&self, size: SampleSize) -> Result<SampleText, EstimateError> {
+        attempt(|| SampleText::new(self.backend, &self.model, size))?.map_err(job_error)
+    }
+
     /// Makes every call of the device that the group's proof would make. The head predicts token 0.
     ///
     /// # Errors
     /// See [`EstimateError`].
     pub fn prove(
         &self,
-        input: &PublicInput,
+        text: &SampleText,
         on_event: &(dyn Fn(GroupEvent) + Sync),
     ) -> Result<(), EstimateError> {
-        attempt(|| prove_blank_group(self.backend, &self.model, input, self.index, on_event))?
+        attempt(|| prove_blank_group(self.backend, &self.model, text, self.index, on_event))?
             .map_err(job_error)
     }
 }
@@ -156,14 +162,14 @@ pub fn write_blank_tree(
 pub(crate) fn prove_blank_group<D: Device>(
     backend: &CudaBackend<D>,
     model: &LoadedModel<Blake2s, CudaBackend<D>>,
-    input: &PublicInput,
+    text: &SampleText,
     index: usize,
     on_event: &(dyn Fn(GroupEvent) + Sync),
 ) -> Result<(), JobError> {
     let registered = &model.registered;
-    let segments = ProofLayout::new(registered, input).groups()[index].segments();
-    let state = vec![0; state_len(&registered.descriptor, input, segments.start)];
-    match prove_group_alone(backend, model, input, index, state, on_event) {
+    let segments = model.registration().layout_of(text.text()).groups()[index].segments();
+    let state = vec![0; state_len(&registered.descriptor, text.input(), segments.start)];
+    match prove_group_alone(backend, model, text, index, state, on_event) {
         // The very last step compares the opened symbols with the roots.
         Err(JobError::Aggregate(AggregateError::Answer { .. })) => Ok(()),
         outcome => outcome,

@@ -1,7 +1,8 @@
 //! Estimates the proof of one layer group of a decoder's default registration.
 
+use super::SampleSize;
 use super::blank_model::{BlankGroup, ZeroWeights};
-use super::layer::{EstimateError, LayerEstimate, job_error, prompt};
+use super::layer::{EstimateError, LayerEstimate, job_error};
 use super::sample_group::{GroupEvent, SampleGroup};
 use super::spec::GpuSpec;
 use super::timeline::{Estimate, PhaseEstimate};
@@ -47,7 +48,7 @@ pub struct GroupEstimate {
     pub layer: LayerEstimate,
 }
 
-/// Estimates a group for a prompt of `tokens` tokens. A tree is written into the folder `scratch`,
+/// Estimates a group for a prompt of this size. A tree is written into the folder `scratch`,
 /// and kernels are cached in `kernel_cache`.
 ///
 /// # Errors
@@ -55,13 +56,13 @@ pub struct GroupEstimate {
 pub fn estimate_group(
     spec: &'static GpuSpec,
     sample: &SampleGroup,
-    tokens: u32,
+    size: impl Into<SampleSize>,
     kernel_cache: &Path,
     scratch: &Path,
 ) -> Result<GroupEstimate, EstimateError> {
     let budget = spec.budget();
     Ok(
-        estimate_group_on_each(&[spec], budget, sample, tokens, kernel_cache, scratch)?
+        estimate_group_on_each(&[spec], budget, sample, size, kernel_cache, scratch)?
             .swap_remove(0),
     )
 }
@@ -75,7 +76,7 @@ pub fn estimate_group_on_each(
     specs: &[&'static GpuSpec],
     budget_bytes: usize,
     sample: &SampleGroup,
-    tokens: u32,
+    size: impl Into<SampleSize>,
     kernel_cache: &Path,
     scratch: &Path,
 ) -> Result<Vec<GroupEstimate>, EstimateError> {
@@ -98,17 +99,18 @@ pub fn estimate_group_on_each(
         let mut totals = totals.lock().unwrap_or_else(PoisonError::into_inner);
         totals.insert(event, tracer.totals());
     };
-    let estimate = |first_token| {
-        let input = prompt(descriptor, first_token, tokens);
+    let mut text = group.text(size.into())?;
+    let mut estimate = || {
+        text.change_tokens(descriptor.vocab());
         tracer
-            .observe(|| group.prove(&input, &on_event))
+            .observe(|| group.prove(&text, &on_event))
             .map_err(job_error)??;
         Ok::<_, EstimateError>(tracer.take_estimates())
     };
-    let first_use = estimate(0)?;
-    let repeated = estimate(1)?;
+    let first_use = estimate()?;
+    let repeated = estimate()?;
     let totals = totals.into_inner().unwrap_or_else(PoisonError::into_inner);
-    let layers = descriptor.layer_count();
+    let layers = sample.layers();
     let on_gpu = |(gpu, (first_use, repeated)): (usize, (Estimate, Estimate))| {
         let until = |event| totals[&event][gpu];
         let between = |phase, start, end| until(end).since(&until(start), phase);

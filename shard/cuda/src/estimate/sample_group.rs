@@ -1,17 +1,17 @@
 //! Sets up one typical layer group of a decoder's default registration, so that it can be timed
 //! without the rest of the model.
 
+use super::SampleText;
 use super::layer::{EstimateError, job_error};
 use crate::{CudaBackend, Device};
 use obelysk_model::WeightSource;
 use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_model::source::Segment;
 use obelysk_model::store::StoreError;
-use obelysk_protocol::circuit::PublicInput;
-use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::descriptor::{Descriptor, SectionError};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
-use obelysk_protocol::verifier::groups::{Groups, ProofLayout, choose};
+use obelysk_protocol::verifier::groups::{Groups, choose};
 use obelysk_shard::group::{GroupProver, HiddenState, ProofSeed, ProverDevice};
 use obelysk_shard::job::{JobError, LoadedModel};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,6 +23,7 @@ pub struct SampleGroup {
     weights: RandomModel,
     descriptor: Descriptor,
     groups: Groups,
+    layers: usize,
     model_groups: usize,
 }
 
@@ -38,21 +39,25 @@ impl SampleGroup {
     pub fn new(
         shape: &Shape,
         vocab: u32,
-        build: &dyn Fn(&Shape) -> RandomModel,
+        build: &dyn Fn(&Shape) -> Result<RandomModel, SectionError>,
     ) -> Result<Self, EstimateError> {
         let outline = build(&Shape {
             layers: 1,
             ..*shape
-        });
-        let choice =
-            choose(outline.descriptor(), shape.layers as usize, None).map_err(job_error)?;
+        })
+        .map_err(job_error)?;
+        // A hybrid's layer has several slices, which registration counts as layers.
+        let slices = outline.descriptor().layer_count();
+        let choice = choose(outline.descriptor(), slices * shape.layers as usize, None)
+            .map_err(job_error)?;
         let model_groups = choice.groups.count();
         let layers = shape.layers.div_ceil(model_groups as u32);
         let weights = build(&Shape {
             layers,
             vocab,
             ..*shape
-        });
+        })
+        .map_err(job_error)?;
         let mut descriptor = weights.descriptor().clone();
         let row_log = choice
             .row_log
@@ -64,12 +69,13 @@ impl SampleGroup {
         };
         *stored_row_log = row_log;
         *blowup_log = choice.blowup_log;
-        let groups = Groups::from_sizes([1, layers as usize, 1])
+        let groups = Groups::from_sizes([1, descriptor.layer_count(), 1])
             .ok_or_else(|| job_error("the model has no layer"))?;
         Ok(Self {
             weights,
             descriptor,
             groups,
+            layers: layers as usize,
             model_groups,
         })
     }
@@ -78,6 +84,12 @@ impl SampleGroup {
     #[must_use]
     pub const fn groups(&self) -> &Groups {
         &self.groups
+    }
+
+    /// Returns the number of layers in the group, however many slices they have.
+    #[must_use]
+    pub const fn layers(&self) -> usize {
+        self.layers
     }
 
     /// Returns the number of groups of the whole model.
@@ -140,15 +152,16 @@ impl GroupEvent {
 pub fn prove_group_alone<D: Device>(
     backend: &CudaBackend<D>,
     model: &LoadedModel<Blake2s, CudaBackend<D>>,
-    input: &PublicInput,
+    text: &SampleText,
     index: usize,
     state: Vec<i32>,
     on_event: &(dyn Fn(GroupEvent) + Sync),
 ) -> Result<(), JobError> {
     let registered = &model.registered;
-    let statement =
-        LazyStatement::new::<Blake2s>(registered, input.clone(), registered.default_mode() as u8)?;
-    let layout = ProofLayout::new(registered, input);
+    let registration = model.registration();
+    let input = text.input();
+    let link = text.start_link(&registration);
+    let layout = registration.layout_of(text.text());
     let group = layout.groups().get(index).ok_or(JobError::Place)?;
     let devices = [ProverDevice { backend, model }];
     let spans = group.spans();
@@ -160,13 +173,22 @@ pub fn prove_group_alone<D: Device>(
             on_event(GroupEvent::Opening);
         }
     };
-    let prover = GroupProver::new(&devices, group)?.with_progress(&progress);
+    let prover = GroupProver::new(&devices, group)?;
+    let prover = prover.with_link(link.as_ref()).with_progress(&progress);
 
     on_event(GroupEvent::Committing);
     let on_output = |_| on_event(GroupEvent::Output);
     let committed = prover.commit(input, HiddenState::new(state), &on_output)?;
     on_event(GroupEvent::Committed);
 
+    let statement = match &link {
+        Some(link) => LazyStatement::for_link(&registration, input.clone(), link.statement()),
+        None => LazyStatement::new::<Blake2s>(
+            registered,
+            input.clone(),
+            registered.default_mode() as u8,
+        ),
+    }?;
     let seed = ProofSeed::draw(backend, registered, &statement, committed.roots());
     on_event(GroupEvent::Proving);
     let piece = prover.prove(&statement, &seed, committed);

@@ -62,7 +62,7 @@ impl Workload {
             vocab: self.vocab,
             ..shape
         };
-        let build = |shape: &Shape| RandomModel::int16(shape, 1).with_context(self.tokens + 1);
+        let build = |shape: &Shape| Ok(RandomModel::int16(shape, 1).with_context(self.tokens + 1));
         SampleGroup::new(&shape, self.vocab, &build).map_err(CheckError::stopped)
     }
 
@@ -221,9 +221,16 @@ pub(super) fn check<D: Device>(
     let prove_layers = || {
         let state = state.clone().unwrap_or_default();
         let started = Instant::now();
-        prove_group_alone(gpu, &on_gpu, &input, SampleGroup::INDEX, state, &|_| ())
-            .map(|()| started.elapsed().as_secs_f64())
-            .map_err(CheckError::stopped)
+        prove_group_alone(
+            gpu,
+            &on_gpu,
+            &input.clone().into(),
+            SampleGroup::INDEX,
+            state,
+            &|_| (),
+        )
+        .map(|()| started.elapsed().as_secs_f64())
+        .map_err(CheckError::stopped)
     };
     gpu.device().start();
     let metered_seconds = prove_layers();

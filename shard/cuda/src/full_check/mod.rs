@@ -8,11 +8,13 @@
 mod default_proof;
 mod gathering;
 mod group;
+mod indices;
 mod kernels;
 mod proofs;
 mod rates;
 
 pub use default_proof::{DefaultProof, GroupTimes, KernelTimes};
+pub use indices::indexed_scores;
 pub use rates::{Rates, UploadRates};
 
 use crate::device::{Device, DeviceError, DeviceInfo, is_responsive};
@@ -135,6 +137,8 @@ pub fn check_device<D: Device>(
     runner.run("gathered weights", gathering::gathered_weights);
     runner.run("int16 proof", proofs::int16);
     runner.run("layer features", proofs::layer_features);
+    runner.run("continued proof", proofs::continued);
+    runner.run("indexed scores", indexed_scores);
     runner.run("hidden proof", proofs::hidden);
     runner.run("int8 proof", proofs::int8);
     runner.run("encoder proof", proofs::encoder_in_tiles);

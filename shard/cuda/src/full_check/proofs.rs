@@ -5,7 +5,11 @@ use crate::{CudaBackend, Device};
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::sample_batch;
 use obelysk_model::toy::{self, DecoderToy, Int16Toy};
-use obelysk_protocol::circuit::descriptor::{Descriptor, Experts, SigmoidRouting};
+use obelysk_protocol::circuit::continued::Answer;
+use obelysk_protocol::circuit::descriptor::{
+    DeltaRule, Descriptor, Experts, HeadOrder, SigmoidRouting,
+};
+use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::Blake2s;
@@ -13,6 +17,8 @@ use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
+use obelysk_shard::continued::{TextState, prove_chain};
+use obelysk_shard::group::ProverDevice;
 use obelysk_shard::hiding::{self, HidingProver, ProofKeys, SharedKeys};
 use obelysk_shard::job::{Backend, LoadedModel};
 use obelysk_shard::kernels::simd::Simd;
@@ -78,18 +84,7 @@ pub(super) fn layer_features<D: Device>(gpu: &CudaBackend<D>) -> Result<(), Chec
         toy::clip_activation(layer, layer.activation[CLIPPED_ENTRY]);
     }
     let folder = tempfile::tempdir().map_err(CheckError::stopped)?;
-    let groups = Groups::from_sizes([1 + shape.layers, 1])
-        .ok_or_else(|| CheckError::stopped("a group is empty"))?;
-    let registered = register_groups::<Blake2s, _>(
-        &Simd::default(),
-        &model,
-        &groups,
-        TOY_SECURITY,
-        MANIFEST,
-        folder.path(),
-        &|_| (),
-    )
-    .map_err(CheckError::stopped)?;
+    let registered = register_in_two_groups(&model, folder.path())?;
     compare_proofs(
         gpu,
         &registered,
@@ -97,6 +92,79 @@ pub(super) fn layer_features<D: Device>(gpu: &CudaBackend<D>) -> Result<(), Chec
         folder.path(),
         &completed_prompt(&model)?,
     )
+}
+
+/// Registers a model whose head has a group of its own.
+fn register_in_two_groups(model: &IntegerModel, folder: &Path) -> Result<Registered, CheckError> {
+    let groups = Groups::from_sizes([1 + model.descriptor.layer_count(), 1])
+        .ok_or_else(|| CheckError::stopped("a group is empty"))?;
+    let cpu = Simd::default();
+    register_groups::<Blake2s, _>(
+        &cpu,
+        model,
+        &groups,
+        TOY_SECURITY,
+        MANIFEST,
+        folder,
+        &|_| (),
+    )
+    .map_err(CheckError::stopped)
+}
+
+/// Checks two links of a hybrid. The second inherits a recurrent state and a page of keys and values.
+pub(super) fn continued<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    let shape = Int16Toy {
+        layers: 2,
+        ..int16_toy()
+    };
+    let rule = toy::delta_rule(HeadOrder {
+        heads: 1,
+        kv_heads: 1,
+        head_dim: 8,
+    });
+    let [delta, _, attention, _] = toy::hybrid_features(&shape, rule);
+    let model = with_row_log(
+        toy::int16_with_features(&shape, &[delta, attention]),
+        ROW_LOG,
+    );
+    let folder = tempfile::tempdir().map_err(CheckError::stopped)?;
+    let registered = register_in_two_groups(&model, folder.path())?;
+    let prompt: Vec<u32> = (0..DeltaRule::CHUNK as u32 + 2)
+        .map(|i| i % shape.vocab)
+        .collect();
+    let completions = sample_batch(&model.descriptor, &model.weights, &[&prompt], None, 1, &[]);
+    let completion = completions.map_err(CheckError::stopped)?.concat();
+    let answer = Answer::new(&prompt, &completion, None, SequenceLists::default())
+        .ok_or_else(|| CheckError::stopped("no token was generated"))?;
+    ensure_equal(
+        "a proof",
+        last_link(gpu, &registered, &model, folder.path(), &answer)?,
+        last_link(
+            &Simd::default(),
+            &registered,
+            &model,
+            folder.path(),
+            &answer,
+        )?,
+    )
+}
+
+/// Computes the state of an answer's first chunk, and proves the rest.
+fn last_link<B: Backend>(
+    backend: &B,
+    registered: &Registered,
+    model: &IntegerModel,
+    folder: &Path,
+    answer: &Answer,
+) -> Result<Vec<u8>, CheckError> {
+    let model =
+        &LoadedModel::<Blake2s, B>::new(registered.clone(), model.clone(), folder.to_owned());
+    let parent = TextState::compute(backend, model, &answer.ids()[..DeltaRule::CHUNK]);
+    let parent = parent.map_err(CheckError::stopped)?;
+    let link = DeltaRule::CHUNK..answer.rows();
+    let devices = [ProverDevice { backend, model }];
+    let proved = prove_chain(&devices, answer, Some(&parent), &[link], &|_, _, _| ());
+    Ok(proved.map_err(CheckError::stopped)?.proof)
 }
 
 /// Checks an int8 decoder with the options that need kernels of their own.

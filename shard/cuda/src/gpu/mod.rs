@@ -28,6 +28,7 @@ mod wait;
 
 pub use memory::GpuMemory;
 pub use module::GpuModule;
+pub use wait::cpu_time_in_waits;
 
 use crate::device::{
     Arg, Call, Collective, Device, DeviceError, DeviceInfo, Graph, LaunchShape, Location,

@@ -1,6 +1,7 @@
 //! Waits for a GPU or for NCCL by polling, with a timeout. The libraries' own waiting calls have no
 //! timeout, so a hung GPU would block them for ever.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// How long a wait spins before it starts to sleep. Most waits of a proof are shorter than this,
@@ -8,6 +9,15 @@ use std::time::{Duration, Instant};
 const SPIN_TIME: Duration = Duration::from_millis(50);
 /// Time between two polls of a long wait.
 const SLEEP_TIME: Duration = Duration::from_millis(1);
+
+/// The nanoseconds for which this process has spun.
+static SPUN_NANOS: AtomicU64 = AtomicU64::new(0);
+
+/// Returns the CPU time that this process has spent waiting for GPUs.
+#[must_use]
+pub fn cpu_time_in_waits() -> Duration {
+    Duration::from_nanos(SPUN_NANOS.load(Ordering::Relaxed))
+}
 
 /// A timeout that an environment variable can change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +79,8 @@ pub(super) fn poll<E>(
             return Ok(false);
         }
     }
+    let spun = started.elapsed().min(SPIN_TIME);
+    SPUN_NANOS.fetch_add(spun.as_nanos() as u64, Ordering::Relaxed);
     Ok(true)
 }
 

@@ -17,7 +17,7 @@ const PRINTED_KERNELS: usize = 40;
 fn estimate(preset: &str) -> Option<Estimate> {
     host()?;
     let shape = Shape::from(&preset::named(preset).unwrap());
-    let sample = SampleGroup::new(&shape, 64, &|shape| RandomModel::int16(shape, 1)).unwrap();
+    let sample = SampleGroup::new(&shape, 64, &|shape| Ok(RandomModel::int16(shape, 1))).unwrap();
     let scratch = tempfile::tempdir().unwrap();
     let spec = GpuSpec::named("h100").unwrap();
     let group = estimate_group(spec, &sample, 1024, cache_folder(), scratch.path()).unwrap();

@@ -21,7 +21,7 @@ const MUTATIONS: [(&str, &str); 2] = [
         "sum += terms[k].factor * (u32)(i32)weights[at - first];",
         "sum = 1u << 30;",
     ),
-    ("i64 gap = largest - logit -", "i64 gap = logit - largest -"),
+    (": largest - logit -", "i64 gap = logit - largest -"),
 ];
 
 fn assert_gpu_fault<T>(result: Result<Result<T, JobError>, DeviceError>) {

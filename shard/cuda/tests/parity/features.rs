@@ -5,8 +5,9 @@ use crate::devices::host;
 use crate::segments::{Int16Job, assert_witness, resident_weights};
 use obelysk_cuda::{CudaBackend, Device};
 use obelysk_model::IntegerModel;
-use obelysk_model::infer::int16;
+use obelysk_model::infer::int16::{self, LayerState};
 use obelysk_model::toy::{self, Int16Toy};
+use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{
     Descriptor, Experts, Int16Model, Latents, LayerFeatures, QkNorm, SigmoidRouting,
 };
@@ -27,27 +28,39 @@ pub fn layer_on_device<D: Device>(
     x: &[i32],
 ) -> Result<LayerValues<CudaBackend<D>>, NoWitness> {
     let circuit = circuit::build(&model.descriptor, &exp_tables(), input, segment).unwrap();
-    circuit_on_device(backend, model, input, segment, x, &circuit)
+    let no_parent = &LayerState::default();
+    circuit_on_device(
+        backend,
+        model,
+        input.into(),
+        no_parent,
+        segment,
+        x,
+        &circuit,
+    )
 }
 
-fn circuit_on_device<D: Device>(
+pub fn circuit_on_device<D: Device>(
     backend: &CudaBackend<D>,
     model: &IntegerModel,
-    input: &PublicInput,
+    text: Text<'_>,
+    parent: &LayerState,
     segment: usize,
     x: &[i32],
     circuit: &Circuit,
 ) -> Result<LayerValues<CudaBackend<D>>, NoWitness> {
-    let pass = Segments::new(&model.descriptor, input.tokens())
+    let pass = Segments::new(&model.descriptor, text.input.tokens())
         .pass(segment)
         .unwrap();
     let input = Int16Input {
         model: toy::int16_of(model),
         layer: pass.layer,
-        input,
+        input: text.input,
+        prefix: text.prefix,
+        parent,
         circuit,
         tables: &exp_tables(),
-        positions: &int16::positions_of(input),
+        positions: &text.positions(),
         x,
     };
     let weights = resident_weights(backend, model, pass.layer + 1);
@@ -59,7 +72,7 @@ fn circuit_on_device<D: Device>(
 }
 
 /// Compares every pass of every layer with the CPU.
-fn assert_layers_match<D: Device>(
+pub fn assert_layers_match<D: Device>(
     backend: &CudaBackend<D>,
     model: &IntegerModel,
     lengths: &[(u32, u32)],
@@ -99,14 +112,23 @@ fn assert_form_matches<D: Device>(
         {
             expected[table.multiplicity as usize] = counts;
         }
-        let actual = circuit_on_device(backend, model, input, segment, &x, &circuit);
+        let no_parent = &LayerState::default();
+        let actual = circuit_on_device(
+            backend,
+            model,
+            input.into(),
+            no_parent,
+            segment,
+            &x,
+            &circuit,
+        );
         assert_witness(actual, expected, Some(&next), model, &circuit);
         x = next;
     }
 }
 
 /// Returns a model that has a layer for each set of features.
-fn model_with(shape: Int16Toy, features: &[LayerFeatures]) -> IntegerModel {
+pub fn model_with(shape: Int16Toy, features: &[LayerFeatures]) -> IntegerModel {
     with_long_rows(toy::int16_with_features(
         &Int16Toy {
             layers: features.len(),

@@ -280,7 +280,9 @@ fn a_proof_uploads_weights_only_if_generation_has_none() {
         model.evict_tiles();
         prover.device().take_counts();
         // A counting device fails the last step, which compares the opened symbols with the roots.
-        let outcome = attempt(|| prove_group_alone(prover, &model, &job.input, 0, vec![], &drop));
+        let outcome = attempt(|| {
+            prove_group_alone(prover, &model, &job.input.clone().into(), 0, vec![], &drop)
+        });
         assert!(outcome.is_ok());
         model.evict_tiles();
         prover.device().take_counts().uploaded_bytes

@@ -1,13 +1,17 @@
-//! Tests that a device proves a hybrid with the CPU's bytes. The CPU computes the witness of delta
-//! slices and of gated attention, and the device that of the blocks between them.
+//! Tests that a device computes the witness of a hybrid, and proves it with the CPU's bytes.
 
 use crate::circuits::input_with_lengths;
+use crate::continued::assert_links_match;
 use crate::devices::{LINK_NEVER_FAILS, group, host};
+use crate::features::{assert_layers_match, model_with};
+use crate::hidden::assert_no_cpu_columns;
 use crate::layer_groups::{GroupedJob, commit_merged, prove_links, set_code};
-use obelysk_cuda::CudaBackend;
 use obelysk_cuda::budget::ModelMemory;
+use obelysk_cuda::{CudaBackend, Device};
+use obelysk_model::IntegerModel;
 use obelysk_model::toy::{self, Int16Toy};
-use obelysk_protocol::circuit::{self, exp_tables};
+use obelysk_protocol::circuit::descriptor::HeadOrder;
+use obelysk_protocol::circuit::{self, LayerForm, exp_tables};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::groups::Groups;
@@ -24,14 +28,46 @@ fn job(layers: usize, lengths: &[(u32, u32)]) -> GroupedJob {
     GroupedJob::new::<Blake2s>(model, input, &[layers + 1, 1])
 }
 
+/// Returns a delta slice whose heads form several sets, and then gated attention.
+fn two_slices(key_heads: u32, value_heads: u32, head_dim: u32) -> IntegerModel {
+    let shape = Int16Toy::default();
+    let rule = toy::delta_rule(HeadOrder {
+        heads: value_heads,
+        kv_heads: key_heads,
+        head_dim,
+    });
+    let [delta, _, attention, _] = toy::hybrid_features(&shape, rule);
+    model_with(shape, &[delta, attention])
+}
+
+/// Texts of one row, of a short chunk, and of sequences that have a state and are not in place.
+pub fn slices<D: Device>(backend: &CudaBackend<D>) {
+    let model = two_slices(2, 4, 8);
+    for lengths in [&[(1, 1)][..], &[(3, 2)], &[(2, 1), (65, 2)]] {
+        assert_layers_match(backend, &model, lengths);
+    }
+    assert_layers_match(backend, &two_slices(3, 6, 16), &[(5, 1), (2, 1)]);
+}
+
+/// The links start with no state and cut twice, hand a slot on, and start from the earlier slot.
+pub fn slots<D: Device>(backend: &CudaBackend<D>) {
+    let model = two_slices(1, 2, 8);
+    assert_links_match(
+        backend,
+        &model,
+        80,
+        &[0..130, 128..133, 64..85],
+        LayerForm::Plain,
+    );
+}
+
 #[test]
-fn a_span_takes_its_witness_from_the_cpu_and_from_the_device() {
+fn a_span_of_slices_is_computed_on_the_device() {
     let Some(host) = host() else { return };
     let job = job(2, &[(3, 2)]);
     let backend = CudaBackend::new(host);
     assert!(commit_merged(&backend, &job) == commit_merged(&Simd::default(), &job));
-    let launched = backend.device().launched();
-    assert!(launched.contains("widen_cells") && launched.contains("gate_cells"));
+    assert_no_cpu_columns(backend.device());
 }
 
 #[test]

@@ -25,7 +25,7 @@ use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{check_proof, verify_reduced};
 use obelysk_protocol::verifier::groups::{Groups, ProofLayout, choose};
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_shard::continued::prove_chain;
+use obelysk_shard::continued::{TextState, prove_chain};
 use obelysk_shard::group::{GroupProver, HiddenState};
 use obelysk_shard::job::{Backend, LoadedModel};
 use obelysk_shard::kernels::layer::LayerKernels as _;
@@ -280,10 +280,20 @@ fn continued_proof_matches_the_cpu() {
     let mut job = GroupedJob::two_layers(&[3, 1], false);
     job.input = input_with_lengths(&job.model, &[(6, 2)]);
     let links = [0..3, 3..7];
-    assert!(
-        prove_links(&CudaBackend::new(host), &job, &links)
-            == prove_links(&Simd::default(), &job, &links)
-    );
+    let backend = CudaBackend::new(host);
+    assert!(prove_links(&backend, &job, &links) == prove_links(&Simd::default(), &job, &links));
+    assert_no_cpu_columns(backend.device());
+}
+
+#[test]
+fn a_lost_state_is_computed_again_on_the_device() {
+    let Some(host) = host() else { return };
+    let job = GroupedJob::two_layers(&[2, 2], false);
+    let ids = [3, 1, 4, 1, 5];
+    let expected = TextState::compute(&Simd::default(), &job.load::<Blake2s, _>(), &ids).unwrap();
+    let backend = CudaBackend::new(host);
+    TextState::restore(&backend, &job.load::<Blake2s, _>(), expected.checkpoint()).unwrap();
+    assert!(backend.device().launched().contains("new_page"));
 }
 
 #[test]
@@ -384,17 +394,21 @@ fn grouped_poseidon_proof_matches_the_cpu() {
         .assert_matches_cpu::<Poseidon252, _>(&[CudaBackend::new(host)]);
 }
 
-/// Returns the statement of an answer with masks, top-p, a penalty and log-probabilities.
-fn decoded_input(model: &IntegerModel) -> PublicInput {
+/// Returns a decoding with top-p, a penalty and log-probabilities.
+pub fn penalised_decoding() -> Decoding {
     let sampling = Sampling {
         temperature: 900,
         seed: 3,
     };
-    let decoding = Decoding::new(Some(sampling))
+    Decoding::new(Some(sampling))
         .with_top_logprobs(Some(2))
         .with_option(DecodingOption::TopP, 0.9)
         .and_then(|it| it.with_option(DecodingOption::RepetitionPenalty, 1.3))
-        .unwrap();
+        .unwrap()
+}
+
+/// Returns the statement of an answer with masks.
+pub fn decoded_input(model: &IntegerModel, decoding: Decoding) -> PublicInput {
     let prompt = vec![3, 4];
     let masks = vec![(2..9).collect(), TokenMask::free(), (4..6).collect()];
     let mut batch = BatchGenerator::new(&model.descriptor).unwrap();
@@ -425,7 +439,7 @@ fn proof_with_lists_of_format_4_matches_the_cpu_on_a_gpu() {
         ..Int16Toy::default()
     });
     set_code(&mut model.descriptor, 12, 1);
-    let input = decoded_input(&model);
+    let input = decoded_input(&model, penalised_decoding());
     assert_eq!(lists::format(&input), Some(4));
     let job = GroupedJob::new::<Blake2s>(model, input, &[2, 1]);
     let expected = job.prove::<Blake2s, _>(&[Simd::default()]);
@@ -480,7 +494,7 @@ fn a_group_downloads_only_its_pruned_tree_and_streams_when_memory_is_short() {
                 );
             }
         };
-        group.unwrap().prove(&input, &on_event).unwrap();
+        group.unwrap().prove(&input.into(), &on_event).unwrap();
         device.take_driver_calls().launches
     };
     assert_eq!(prove(16)["merge_columns"], 4);
@@ -503,7 +517,7 @@ fn witnesses_that_do_not_fit_are_computed_again_without_their_products() {
         let backend = CudaBackend::new(Host::counting().with_budget(budget));
         let scratch = tempfile::tempdir().unwrap();
         let group = BlankGroup::new(&backend, &descriptor, &groups, 1, scratch.path()).unwrap();
-        group.prove(&zeros(1024, 1), &drop).unwrap();
+        group.prove(&zeros(1024, 1).into(), &drop).unwrap();
         backend.device().take_driver_calls().launches
     };
     let ample = launches(16 << 30);
@@ -537,7 +551,7 @@ fn the_next_span_starts_early_only_if_its_tree_has_room() {
                 _ => {}
             }
         };
-        group.prove(&zeros(8, 1), &on_event).unwrap();
+        group.prove(&zeros(8, 1).into(), &on_event).unwrap();
         trees.into_inner().unwrap()
     };
     assert_eq!(trees_built_in_each_span(4 << 30), [2, 1, 1, 0]);
@@ -563,7 +577,7 @@ fn groups_of_llama_3_70b_fit_a_gpu_of_24_gb() {
         let scratch = tempfile::tempdir().unwrap();
         let group =
             BlankGroup::new(&backend, &descriptor, &choice.groups, index, scratch.path()).unwrap();
-        group.prove(&zeros(1, 1024), &drop).unwrap();
+        group.prove(&zeros(1, 1024).into(), &drop).unwrap();
         let counts = backend.device().take_counts();
         println!(
             "{} bytes of weights, {} at peak: {counts:?}",

@@ -273,6 +273,8 @@ pub fn int16_layers<D: Device>(backend: &CudaBackend<D>) {
                 model: descriptor,
                 layer,
                 input: &input,
+                prefix: None,
+                parent: &obelysk_model::infer::int16::LayerState::default(),
                 circuit: &circuit,
                 tables: &tables,
                 positions: &positions,

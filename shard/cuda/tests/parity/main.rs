@@ -10,6 +10,7 @@ mod batches;
 mod ceilings;
 mod circuits;
 mod commit;
+mod continued;
 #[cfg(target_os = "linux")]
 mod controls;
 mod counts;
@@ -96,6 +97,8 @@ mod kernel_parity {
     checks!(hashing: poseidon_leaves, poseidon_blocks, poseidon_nonces, foreign_suite);
     checks!(layer_groups: joint_trees, neighbouring_symbols, symbols_of_long_rows; long: merged_witness);
     checks!(indices: kernels);
+    checks!(continued: pages);
+    checks!(hybrid: slices, slots);
     checks!(weights: registration_trees);
     checks!(real_chips: llama_chips);
     checks!(ceilings: rates);

@@ -64,7 +64,10 @@ impl BlankJob {
             group,
             scratch.path(),
         );
-        group.unwrap().prove(&self.input, &drop).unwrap();
+        group
+            .unwrap()
+            .prove(&self.input.clone().into(), &drop)
+            .unwrap();
         let device = backend.device();
         let launches = device.take_driver_calls().launches;
         [device.peak_bytes(), launches["logup_leaves"]]

@@ -6,6 +6,7 @@ use crate::counts::prove_and_count;
 use crate::devices::host;
 use crate::end_to_end::{TOY_SECURITY, prove_and_verify};
 use crate::hidden::assert_no_cpu_columns;
+use crate::layer_groups::{decoded_input, penalised_decoding};
 use crate::layers::assert_same_columns;
 use obelysk_cuda::counts::BUDGET_BYTES;
 use obelysk_cuda::host::Host;
@@ -14,8 +15,10 @@ use obelysk_model::IntegerModel;
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
 use obelysk_model::infer::{self, int16};
 use obelysk_model::toy::{self, Int16Toy};
+use obelysk_protocol::circuit::decoding::Decoding;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::lists::{self, SequenceLists};
+use obelysk_protocol::circuit::padded::Padded;
 use obelysk_protocol::circuit::{self, Circuit, PublicInput, Sampling, Sequence, exp_tables};
 use obelysk_protocol::field::{M31, QM31, ZERO};
 use obelysk_protocol::masks::{Key, Stream};
@@ -75,6 +78,8 @@ impl<'a> Int16Job<'a> {
             model: toy::int16_of(self.model),
             layer: 0,
             input: &self.input,
+            prefix: None,
+            parent: &int16::LayerState::default(),
             circuit: &self.circuit(segment),
             tables: &exp_tables(),
             positions: &int16::positions_of(&self.input),
@@ -457,6 +462,40 @@ fn head_with_token_lists_matches_the_cpu_and_refuses_false_ones() {
         }
         assert!(job(&lists).on_device(&backend, 2, &state).is_err());
     }
+}
+
+#[test]
+fn head_with_masks_bounds_or_padding_matches_the_cpu_and_refuses_other_tokens() {
+    let Some(host) = host() else { return };
+    let backend = CudaBackend::new(host);
+    let model = toy::int16(&Int16Toy {
+        layers: 1,
+        biases: true,
+        fraction: Some(24),
+        ..Int16Toy::default()
+    });
+    let sampled = Decoding::new(penalised_decoding().sampling());
+    for decoding in [Decoding::default(), sampled, penalised_decoding()] {
+        let input = decoded_input(&model, decoding);
+        let job = Int16Job::new(&model, input.clone(), None);
+        let state = job.assert_matches_cpu(&backend, &[2]);
+        let mut lists = lists::decode(&input).unwrap();
+        let mut forged = input;
+        match &mut lists[0].bounded {
+            Some(rows) => rows.candidates[0][0].logit += 1,
+            // The last mask allows the tokens 4 and 5.
+            None => *forged.ids.last_mut().unwrap() ^= 1,
+        }
+        forged.output = lists::encode(&lists);
+        let refused = Int16Job::new(&model, forged, None).on_device(&backend, 2, &state);
+        assert_eq!(refused.err(), Some(NoWitness::Impossible));
+    }
+    let padded = Padded::new(
+        &model.descriptor,
+        &decoded_input(&model, Decoding::default()),
+    );
+    let padded = padded.unwrap();
+    Int16Job::new(&model, padded.input(), None).assert_matches_cpu(&backend, &[2]);
 }
 
 /// Returns a narrow model with a real vocabulary, biases and sampling.

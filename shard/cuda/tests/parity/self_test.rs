@@ -170,6 +170,8 @@ fn parity_tests_launch_every_kernel() {
         crate::segments::runs,
         crate::features::slices,
         crate::features::blocks_of_rows,
+        crate::continued::pages,
+        crate::hybrid::slots,
         ceilings::rates,
         layers::int8_layers,
         layers::encoders,

@@ -9,7 +9,6 @@
 #[path = "obelysk_coordinator_netem.rs"] mod coordinator_netem_api;
 #[path = "obelysk_coordinator_raft.rs"] mod coordinator_raft_api;
 #[path = "obelysk_coordinator_server.rs"] mod coordinator_server_api;
-#[path = "obelysk_cuda.rs"] mod cuda_api;
 #[path = "obelysk_endpoint.rs"] mod endpoint_api;
 #[path = "obelysk_model.rs"] mod model_api;
 #[path = "obelysk_net.rs"] mod net_api;
@@ -19,7 +18,6 @@
 #[path = "obelysk_pool.rs"] mod pool_api;
 #[path = "obelysk_poseidon.rs"] mod poseidon_api;
 #[path = "obelysk_protocol.rs"] mod protocol_api;
-#[path = "obelysk_shard.rs"] mod shard_api;
 #[path = "obelysk_spend.rs"] mod spend_api;
 #[path = "obelysk_spend_prover.rs"] mod spend_prover_api;
 #[path = "obelysk_starknet.rs"] mod starknet_api;

@@ -221,15 +221,15 @@ pub struct LayerArgs {
     pub tokens: Vec<usize>,
     /// Measure a continued proof that inherits this many of the tokens, or none with 0. Needs
     /// `--weights int16`.
-    #[arg(long, value_name = "N", conflicts_with_all = ["device", "estimate", "peer"])]
+    #[arg(long, value_name = "N", conflicts_with = "peer")]
     pub inherited_tokens: Option<usize>,
     /// Precision of the attention weights, as for `model register`. A continued proof with fine ones
     /// can have 32,768 tokens [default: standard].
-    #[arg(long, value_enum, conflicts_with_all = ["device", "estimate", "peer"])]
+    #[arg(long, value_enum, conflicts_with = "peer")]
     pub attention: Option<obelysk_sdk::Attention>,
     /// Give each layer this part of a hybrid such as Qwen3.5 in place of plain attention. Needs
     /// `--weights int16`, and makes fine attention the default.
-    #[arg(long, value_enum, conflicts_with_all = ["device", "estimate", "peer"])]
+    #[arg(long, value_enum, conflicts_with = "peer")]
     pub hybrid: Option<HybridLayer>,
     /// The hybrid's delta rule, as key_heads,value_heads,head_dim.
     #[arg(long, value_name = "HEADS", default_value = "16,48,128", requires = "hybrid", value_parser = parse_delta_heads)]

@@ -4,7 +4,7 @@ use super::gpu::TILE_BUDGET_DIVISOR;
 use super::layer_on_gpu::LayerOnGpu;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::output::Out;
-use obelysk_cuda::estimate::prove_around_layer;
+use obelysk_cuda::estimate::{SampleText, prove_around_layer};
 use obelysk_cuda::host::Host;
 use obelysk_cuda::metered::Metered;
 use obelysk_cuda::{CudaBackend, Device, attempt};
@@ -84,13 +84,19 @@ impl<D: Device> LayerOnGpu<D> {
         Ok(Self {
             backend,
             model,
-            answer: |layer, prompt| {
-                let descriptor = &layer.model.registered.descriptor;
-                Ok(generate_batch(descriptor, &*layer.model.model, &[prompt], 1, &[])?.concat())
+            layers: 1,
+            text: |Self { backend, model, .. }, size| {
+                // The head is proved too, so the answer must be the model's.
+                let mut input = SampleText::new(backend, model, size)?.input().clone();
+                input.ids.pop();
+                let descriptor = &model.registered.descriptor;
+                let answer = generate_batch(descriptor, &*model.model, &[&input.ids], 1, &[])?;
+                input.ids.extend(answer.concat());
+                Ok(input.into())
             },
-            prove_layers: |Self { backend, model, .. }, input, notify| {
+            prove_layers: |Self { backend, model, .. }, text, notify| {
                 Ok(attempt(|| {
-                    prove_around_layer(backend, model, input, notify)
+                    prove_around_layer(backend, model, text.input(), notify)
                 })??)
             },
             _folder: folder,

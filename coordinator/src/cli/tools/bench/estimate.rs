@@ -4,15 +4,15 @@
 
 use super::args::LayerArgs;
 use super::layer::random_model;
-use super::layer_on_gpu::{LayerOnGpu, Measurement};
+use super::layer_on_gpu::{LayerOnGpu, MAX_PRINTED_KERNELS, Measurement};
 use crate::cli::common::device;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
 use obelysk_cuda::Device as _;
 use obelysk_cuda::estimate::{
-    Estimate, EstimateError, GpuSpec, GroupEstimate, LayerEstimate, SampleGroup, TimeRange,
-    assumptions, estimate_group_on_each, estimate_layer,
+    Estimate, EstimateError, GpuSpec, GroupEstimate, LayerEstimate, SampleGroup, SampleSize,
+    TimeRange, assumptions, estimate_group_on_each, estimate_layer,
 };
 use obelysk_cuda::gpu::Gpu;
 use obelysk_model::random_model::Shape;
@@ -20,13 +20,12 @@ use obelysk_node::DeviceChoice;
 use obelysk_shard::registration::Codewords;
 use serde::Serialize;
 
-/// Number of kernels printed, slowest first. `--json` lists all of them.
-const MAX_PRINTED_KERNELS: usize = 12;
-
 /// Results for one token count.
 #[derive(Serialize)]
 struct Row {
     tokens: usize,
+    /// Null unless the proof is a continued one.
+    inherited_tokens: Option<usize>,
     #[serde(flatten)]
     estimate: LayerEstimate,
     /// Null with separate trees.
@@ -97,6 +96,11 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs, shape: &Shape) -> Result<()
             "a measurement, or a layer with stored codewords, uses the whole GPU: remove --gpu-gib",
         ));
     }
+    if args.inherited_tokens.is_some() && codewords == Codewords::Kept {
+        return Err(Failure::input(
+            "a model with stored codewords has no continued proofs: remove --codewords",
+        ));
+    }
     if args.trees.is_some() || args.groups.is_some() {
         return Err(Failure::input(
             "a GPU is measured with the default groups: remove --trees and --groups",
@@ -115,7 +119,8 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs, shape: &Shape) -> Result<()
             ..*shape
         },
         args,
-    );
+    )
+    .code(Code::Internal)?;
     std::fs::create_dir_all(home.root())?;
     let scratch = || {
         tempfile::Builder::new()
@@ -139,17 +144,16 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs, shape: &Shape) -> Result<()
         let spinner = out.spinner(format!("estimating {tokens} tokens"));
         let folder = scratch()?;
         let length = tokens as u32;
+        let size = SampleSize {
+            tokens: length,
+            inherited: args.inherited_tokens.map(|inherited| inherited as u32),
+        };
         let mut group = None;
         let estimate = match &sample {
-            Some(sample) => estimate_group_on_each(
-                &[spec],
-                budget,
-                sample,
-                length,
-                &kernel_cache,
-                folder.path(),
-            )
-            .map(|mut estimates| group.insert(estimates.swap_remove(0)).layer.clone()),
+            Some(sample) => {
+                estimate_group_on_each(&[spec], budget, sample, size, &kernel_cache, folder.path())
+                    .map(|mut estimates| group.insert(estimates.swap_remove(0)).layer.clone())
+            }
             None => estimate_layer(
                 spec,
                 source.clone(),
@@ -166,18 +170,23 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs, shape: &Shape) -> Result<()
         };
         let row = Row {
             tokens,
+            inherited_tokens: args.inherited_tokens,
             driver_calls: estimate.resident.calls.total(),
             idle_share: estimate.resident.idle_share(),
             estimate,
             group,
             measured: on_gpu
                 .as_ref()
-                .map(|layer| layer.measure(tokens))
+                .map(|layer| layer.measure(size))
                 .transpose()?,
         };
         print_row(out, spec, &row);
         if let Some(group) = &row.group {
             print_group(out, group);
+        }
+        if let Some(measured) = &row.measured {
+            out.heading("One layer, as measured");
+            measured.print(out);
         }
         rows.push(row);
     }
@@ -240,8 +249,10 @@ fn print_row(out: &Out, spec: &GpuSpec, row: &Row) {
         .as_ref()
         .is_none_or(|group| group.weights_resident);
     let weights = if is_resident { "resident" } else { "streamed" };
+    let inherited =
+        (row.inherited_tokens).map_or_else(String::new, |n| format!(", {n} of them inherited"));
     out.heading(&format!(
-        "One layer, {} tokens: estimate for {}, with {weights} weights",
+        "One layer, {} tokens{inherited}: estimate for {}, with {weights} weights",
         row.tokens, spec.device_name
     ));
     print_phases(out, resident, row.measured.as_ref());

@@ -17,12 +17,13 @@ use crate::cli::common::output::{Out, format_size};
 use obelysk_model::random_model::{Mixer, RandomModel, Shape};
 use obelysk_model::{StoredModel, WeightSource as _, store};
 use obelysk_node::usage;
+use obelysk_protocol::circuit::descriptor::SectionError;
 use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
 use obelysk_protocol::verifier::groups::ProofLayout;
 use obelysk_runtime::earlier_formats::trees::trees_name;
 use obelysk_runtime::inference::products;
 use obelysk_runtime::proving::caches;
-use obelysk_sdk::{Attention, Format};
+use obelysk_sdk::Attention;
 use obelysk_shard::ceilings;
 use obelysk_shard::peak::Operations;
 use serde::Serialize;
@@ -113,6 +114,11 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
         return super::estimate::run(out, home, args, &shape);
     }
     if args.device.is_some() {
+        if args.inherited_tokens.is_some() {
+            return Err(Failure::input(
+                "--device shim counts no continued proof: use --estimate, or a GPU",
+            ));
+        }
         return super::shim::count_layers(out, home, args, &shape);
     }
     if let Some(peer) = &args.peer {
@@ -155,13 +161,23 @@ fn attention(args: &LayerArgs) -> Option<Attention> {
 }
 
 /// Builds the random model to benchmark, with a context that holds the longest text.
-pub(super) fn random_model(shape: &Shape, args: &LayerArgs) -> RandomModel {
+pub(super) fn random_model(shape: &Shape, args: &LayerArgs) -> Result<RandomModel, SectionError> {
     let longest = args.tokens.iter().max().map_or(0, |&tokens| tokens as u32);
-    let model = match args.weights {
+    let mut model = match args.weights {
         Weights::Int8 => RandomModel::new(shape, SEED),
         _ => RandomModel::int16(shape, SEED),
     };
-    model.with_context(longest + 1)
+    if let Some(kind) = args.hybrid {
+        let mixer = match kind {
+            HybridLayer::Delta => Mixer::Delta,
+            HybridLayer::Attention => Mixer::GatedAttention,
+        };
+        model = model.with_mixer(mixer, args.delta_heads)?;
+    }
+    if let Some(attention) = attention(args) {
+        model = model.with_fine_attention(attention == Attention::Fine)?;
+    }
+    Ok(model.with_context(longest + 1))
 }
 
 fn measure_model(
@@ -181,21 +197,7 @@ fn measure_model(
         "generating {} layers of random weights",
         shape.layers
     ));
-    let mut source = random_model(shape, args);
-    if let Some(kind) = args.hybrid {
-        let mixer = match kind {
-            HybridLayer::Delta => Mixer::Delta,
-            HybridLayer::Attention => Mixer::GatedAttention,
-        };
-        source = (source.with_mixer(mixer, args.delta_heads)).code(Code::Internal)?;
-    }
-    store::save(&source, dir.path())?;
-    if args.attention.is_some() && source.descriptor().int16().is_some() {
-        // Layer features need registration format 3. Both kinds get it, so that they compare fairly.
-        let mut descriptor = source.descriptor().clone();
-        (descriptor.set_sections(&Format::V3.sections())).code(Code::Internal)?;
-        store::write_descriptor(dir.path(), &descriptor)?;
-    }
+    store::save(&random_model(shape, args).code(Code::Internal)?, dir.path())?;
     spinner.finish_and_clear();
     let options = args.layout().options().codewords(args.codewords.into());
     let options = options.attention(attention(args));

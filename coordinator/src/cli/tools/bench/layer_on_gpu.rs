@@ -2,12 +2,15 @@
 
 use super::spans::{Spans, record};
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
-use obelysk_cuda::estimate::{GroupEvent, SampleGroup, prove_group_alone};
-use obelysk_cuda::metered::Metered;
+use crate::cli::common::output::Out;
+use obelysk_cuda::estimate::{
+    GroupEvent, SampleGroup, SampleSize, SampleText, TimeRange, prove_group_alone,
+};
+use obelysk_cuda::gpu::cpu_time_in_waits;
+use obelysk_cuda::metered::{CallStats, Metered};
 use obelysk_cuda::{CudaBackend, Device, DeviceError, attempt};
 use obelysk_model::WeightSource as _;
-use obelysk_node::NodeSuite;
-use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_node::{NodeSuite, usage};
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_shard::group::weight_cache_bytes;
 use obelysk_shard::job::{LoadedModel, forward_state};
@@ -21,6 +24,9 @@ use tempfile::TempDir;
 /// The phase of work outside any span.
 const NO_PHASE: &str = "other";
 
+/// Number of kernels printed, slowest first. `--json` lists all of them.
+pub const MAX_PRINTED_KERNELS: usize = 12;
+
 /// The measured times of one phase, or of all.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct PhaseTimes {
@@ -30,11 +36,25 @@ pub struct PhaseTimes {
     pub wall_seconds: f64,
 }
 
+/// The launches of one kernel, or one kind of copy, in all phases.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+struct KernelTimes {
+    kernel: &'static str,
+    launches: f64,
+    seconds: f64,
+}
+
 /// The measured times of one layer whose weights are resident.
 #[derive(Debug, Default, Serialize)]
 pub struct Measurement {
     phases: BTreeMap<String, PhaseTimes>,
     pub total: PhaseTimes,
+    /// The share of the wall time in which the GPU ran a kernel or a copy.
+    busy_share: f64,
+    /// The CPU time of all threads, without that of waiting for the GPU.
+    host_core_seconds: f64,
+    /// Slowest first.
+    kernels: Vec<KernelTimes>,
 }
 
 impl Measurement {
@@ -51,11 +71,63 @@ impl Measurement {
 
     /// Returns the average over this many layers.
     fn divided_by(mut self, layers: usize) -> Self {
+        let layers = layers as f64;
         for times in self.phases.values_mut().chain([&mut self.total]) {
-            times.gpu_seconds /= layers as f64;
-            times.wall_seconds /= layers as f64;
+            times.gpu_seconds /= layers;
+            times.wall_seconds /= layers;
         }
+        for kernel in &mut self.kernels {
+            kernel.launches /= layers;
+            kernel.seconds /= layers;
+        }
+        self.kernels.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
+        self.host_core_seconds /= layers;
+        // The two times come from different runs.
+        self.busy_share = (self.total.gpu_seconds / self.total.wall_seconds).min(1.0);
         self
+    }
+
+    fn add_calls(&mut self, span: &str, kernel: &'static str, stats: CallStats) {
+        self.phase_of_span(span).gpu_seconds += stats.seconds;
+        self.total.gpu_seconds += stats.seconds;
+        let times = match self.kernels.iter().position(|it| it.kernel == kernel) {
+            Some(index) => &mut self.kernels[index],
+            None => self.kernels.push_mut(KernelTimes {
+                kernel,
+                ..KernelTimes::default()
+            }),
+        };
+        times.launches += stats.count as f64;
+        times.seconds += stats.seconds;
+    }
+
+    pub fn print(&self, out: &Out) {
+        let time = TimeRange::exact;
+        out.field(
+            "GPU busy",
+            format_args!(
+                "{:.0}% of {}",
+                100.0 * self.busy_share,
+                time(self.total.wall_seconds)
+            ),
+        );
+        out.field(
+            "host",
+            format_args!(
+                "{} of a core, apart from waiting",
+                time(self.host_core_seconds)
+            ),
+        );
+        out.line("  slowest kernels          launches        ms     share");
+        for kernel in self.kernels.iter().take(MAX_PRINTED_KERNELS) {
+            out.line(format_args!(
+                "  {:<24} {:>8.0} {:>9.2} {:>8.0}%",
+                kernel.kernel,
+                kernel.launches,
+                kernel.seconds * 1e3,
+                100.0 * kernel.seconds / self.total.gpu_seconds
+            ));
+        }
     }
 
     /// Adds the wall time of one step of the layer, and of the spans in it.
@@ -73,8 +145,10 @@ impl Measurement {
 pub struct LayerOnGpu<D: Device> {
     pub(super) backend: CudaBackend<Metered<D>>,
     pub(super) model: LoadedModel<NodeSuite, CudaBackend<Metered<D>>>,
-    /// Returns the token that follows a prompt.
-    pub(super) answer: fn(&Self, &[u32]) -> Result<Vec<u32>, Failure>,
+    /// The number of layers that a proof covers.
+    pub(super) layers: usize,
+    /// Makes the text that is proved.
+    pub(super) text: fn(&Self, SampleSize) -> Result<SampleText, Failure>,
     pub(super) prove_layers: ProveLayers<D>,
     pub(super) _folder: TempDir,
 }
@@ -82,7 +156,7 @@ pub struct LayerOnGpu<D: Device> {
 /// Proves an input, and calls back with `true` when work on the layers starts, and `false` when it
 /// stops.
 type ProveLayers<D> =
-    fn(&LayerOnGpu<D>, &PublicInput, &(dyn Fn(bool) + Sync)) -> Result<(), Failure>;
+    fn(&LayerOnGpu<D>, &SampleText, &(dyn Fn(bool) + Sync)) -> Result<(), Failure>;
 
 impl<D: Device> LayerOnGpu<D> {
     pub fn register_group(
@@ -113,7 +187,8 @@ impl<D: Device> LayerOnGpu<D> {
             backend,
             model,
             // The head is not proved, so any token will do.
-            answer: |_, _| Ok(vec![0]),
+            text: |it, size| Ok(attempt(|| SampleText::new(&it.backend, &it.model, size))??),
+            layers: sample.layers(),
             prove_layers: Self::prove_group,
             _folder: folder,
         })
@@ -121,64 +196,60 @@ impl<D: Device> LayerOnGpu<D> {
 
     fn prove_group(
         &self,
-        input: &PublicInput,
+        text: &SampleText,
         notify: &(dyn Fn(bool) + Sync),
     ) -> Result<(), Failure> {
         let Self { backend, model, .. } = self;
-        let state = forward_state(&*model.model, input, 0, &[])?.unwrap_or_default();
+        let state = forward_state(&*model.model, text.input(), 0, &[])?.unwrap_or_default();
         let on_event = |event: GroupEvent| event.starts_work().into_iter().for_each(notify);
         let prove =
-            || prove_group_alone(backend, model, input, SampleGroup::INDEX, state, &on_event);
+            || prove_group_alone(backend, model, text, SampleGroup::INDEX, state, &on_event);
         Ok(attempt(prove)??)
     }
 
     /// Proves three times: to load the weights, to take the wall time, and to time each kernel,
     /// which slows the proof down.
-    pub fn measure(&self, tokens: usize) -> Result<Measurement, Failure> {
-        let descriptor = &self.model.registered.descriptor;
-        let mut ids: Vec<u32> = (0..tokens as u32).map(|i| i % descriptor.vocab()).collect();
-        ids.extend((self.answer)(self, &ids)?);
-        let input = PublicInput {
-            ids,
-            sequences: vec![Sequence::greedy(tokens as u32, 1)],
-            output: Vec::new(),
-        };
+    pub fn measure(&self, size: SampleSize) -> Result<Measurement, Failure> {
+        let text = &(self.text)(self, size)?;
         let device = self.backend.device();
         let mut measurement = Measurement::default();
-        self.prove(&input, |_| Ok(()))?;
+        self.prove(text, |_| Ok(()))?;
+        let host_time = || usage::cpu_time().as_secs_f64() - cpu_time_in_waits().as_secs_f64();
         let mut started = Instant::now();
+        let mut host_before = host_time();
         let (outcome, _) = record(|| {
-            self.prove(&input, |is_layer| {
+            self.prove(text, |is_layer| {
                 device.synchronise()?;
                 let spans = Spans::take_recorded();
                 if !is_layer {
                     measurement.add_step(started.elapsed().as_secs_f64(), &spans);
+                    measurement.host_core_seconds += (host_time() - host_before).max(0.0);
                 }
                 started = Instant::now();
+                host_before = host_time();
                 Ok(())
             })
         });
         outcome?;
         let (outcome, _) = record(|| {
-            self.prove(&input, |is_layer| {
+            self.prove(text, |is_layer| {
                 if is_layer {
                     device.start();
                     return Ok(());
                 }
-                for ((span, _), stats) in device.stop()? {
-                    measurement.phase_of_span(span).gpu_seconds += stats.seconds;
-                    measurement.total.gpu_seconds += stats.seconds;
+                for ((span, kernel), stats) in device.stop()? {
+                    measurement.add_calls(span, kernel, stats);
                 }
                 Ok(())
             })
         });
-        outcome.map(|()| measurement.divided_by(descriptor.layer_count()))
+        outcome.map(|()| measurement.divided_by(self.layers))
     }
 
     /// Proves the input, and calls `on_layer` as [`ProveLayers`] describes, until it fails.
     fn prove(
         &self,
-        input: &PublicInput,
+        text: &SampleText,
         on_layer: impl FnMut(bool) -> Result<(), DeviceError> + Send,
     ) -> Result<(), Failure> {
         let listener = Mutex::new(Ok(on_layer));
@@ -190,7 +261,7 @@ impl<D: Device> LayerOnGpu<D> {
                 *listener = Err(error);
             }
         };
-        (self.prove_layers)(self, input, &notify)?;
+        (self.prove_layers)(self, text, &notify)?;
         listener
             .into_inner()
             .unwrap_or_else(PoisonError::into_inner)
@@ -215,17 +286,24 @@ mod tests {
             vocab: 16,
             .."32,2,1,16,32".parse().unwrap()
         };
-        let sample = SampleGroup::new(&shape, 16, &|shape| RandomModel::int16(shape, 1)).unwrap();
+        let sample =
+            SampleGroup::new(&shape, 16, &|shape| Ok(RandomModel::int16(shape, 1))).unwrap();
         let mut layer = LayerOnGpu::register_group(device, &sample, folder).unwrap();
         layer.model.registered.security = TOY_SECURITY.joint();
         layer.model.id = layer.model.registered.id();
-        let measured = layer.measure(2).unwrap();
+        let measured = layer
+            .measure(SampleSize {
+                tokens: 4,
+                inherited: Some(2),
+            })
+            .unwrap();
         for phase in crate::cli::tools::bench::PHASES.map(|phase| measured.phase(phase)) {
             assert!(
                 phase.gpu_seconds > 0.0 && phase.wall_seconds > 0.0,
                 "{measured:?}"
             );
         }
+        assert!(measured.kernels.iter().any(|it| it.kernel == "join_pages"));
         assert!(measured.phase(NO_PHASE).wall_seconds >= 0.0, "{measured:?}");
     }
 }

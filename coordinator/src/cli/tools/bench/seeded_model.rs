@@ -21,6 +21,11 @@ pub struct SeededModel {
 }
 
 impl SeededModel {
+    /// Returns the weights of a model whose context has at least `tokens` tokens.
+    pub fn source(shape: &Shape, tokens: u32) -> RandomModel {
+        RandomModel::int16(shape, WEIGHT_SEED).with_context(tokens)
+    }
+
     /// Returns the model from its folder in `parent`, after registering it there if necessary. Its
     /// context has at least `tokens` tokens.
     pub fn open_or_register(
@@ -31,7 +36,7 @@ impl SeededModel {
         options: &RegisterOptions,
         parent: &Path,
     ) -> Result<Self, Failure> {
-        let model = RandomModel::int16(shape, WEIGHT_SEED).with_context(tokens);
+        let model = Self::source(shape, tokens);
         // The seed is fixed, so the shape and the layout determine the whole registration.
         let layout_id = layout::blank_registration(home, options, &model)?.id();
         let path = parent.join(format!("random-{}", hex(&layout_id[..8])));

@@ -156,7 +156,8 @@ pub fn count_layers(
                 ..*shape
             },
             args,
-        );
+        )
+        .code(Code::Internal)?;
         let dir = tempfile::Builder::new()
             .prefix(".bench-")
             .tempdir_in(home.root())?;

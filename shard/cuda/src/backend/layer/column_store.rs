@@ -76,33 +76,42 @@ impl<'a, D: Device> ColumnStore<'a, D> {
     }
 
     /// Returns the destination columns of an array of `cells` cells and marks them as written.
-    /// `names` lists `per_block` columns for the first block, then for the next, and so on. Returns
-    /// `None` if the circuit lacks one of the columns or their size does not match.
+    /// `names` lists `per_block` columns for the first block, then for the next, and so on. Blocks may
+    /// differ in size. Kernels skip the columns that the circuit lacks.
+    ///
+    /// Returns `None` if a block has no column, or if the sizes do not match.
     pub(super) fn take_targets(
         &mut self,
         names: &[String],
         per_block: usize,
         cells: usize,
     ) -> Option<ColumnTargets<D>> {
-        let ids = names
-            .iter()
+        let ids: Vec<_> = (names.iter())
             .map(|name| self.ids.get(name.as_str()).copied())
-            .collect::<Option<Vec<usize>>>()?;
-        let len = self.columns[*ids.first()?].len;
-        if ids.iter().any(|&i| self.columns[i].len != len) || names.len() / per_block * len != cells
-        {
+            .collect();
+        let block_len = |ids: &[Option<usize>]| {
+            let mut lens = ids.iter().flatten().map(|&id| self.columns[id].len);
+            lens.next().filter(|&len| lens.all(|other| other == len))
+        };
+        let lens: Vec<usize> = (ids.chunks(per_block).map(block_len)).collect::<Option<_>>()?;
+        if lens.iter().sum::<usize>() != cells {
             return None;
         }
-        ids.iter().for_each(|i| {
-            self.unwritten.remove(i);
-        });
-        let addresses: Vec<u64> = ids
-            .iter()
-            .map(|&i| self.columns[i].data.address())
-            .collect();
+        // Kernels know one size, so a longer block counts as several of the shortest.
+        let shortest = lens.iter().copied().min()?;
+        let mut addresses = Vec::new();
+        for (ids, len) in ids.chunks(per_block).zip(lens) {
+            for first in (0..len).step_by(shortest) {
+                let address = |id: usize| self.columns[id].data.address() + 4 * first as u64;
+                addresses.extend(ids.iter().map(|id| id.map_or(0, address)));
+            }
+        }
+        for id in ids.iter().flatten() {
+            self.unwritten.remove(id);
+        }
         Some(ColumnTargets {
             addresses: self.backend.upload_u64(&addresses),
-            block_log: len.trailing_zeros(),
+            block_log: shortest.trailing_zeros(),
             kinds: per_block,
         })
     }

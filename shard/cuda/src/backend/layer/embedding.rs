@@ -89,7 +89,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     pub(super) fn embedding(&mut self) -> Option<Cells<D>> {
         let model = self.input.model;
         let input = self.input.input;
-        let rows = input.rows();
+        let rows = self.input.text().rows();
         let mut selections = vec![Selection {
             matrix: 0,
             factor: 1,

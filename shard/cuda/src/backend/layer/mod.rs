@@ -30,6 +30,8 @@ use crate::device::{Arg, Device, DeviceError, abort_step};
 use column_store::{ColumnStore, block_names};
 use findings::Findings;
 use gather::HiddenBias;
+use int16::NewState;
+use obelysk_model::infer::int16::LayerState;
 use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::circuit::descriptor::{Accumulated, Branch, Decoder, Encoder, Int16Model};
 use obelysk_protocol::circuit::segment::MatrixShape;
@@ -137,6 +139,8 @@ struct ForwardPass<'a, D: Device> {
     findings: Findings<D>,
     /// Set for a layer whose witness may have to be computed again.
     retained: Option<RetainedSteps<'a, D>>,
+    /// The layer's keys and values, or its slots, after a link's rows.
+    link_state: Option<NewState<D>>,
     /// Whether the pass ended because its values contradict the claimed tokens.
     is_refuted: bool,
 }
@@ -177,6 +181,10 @@ impl<D: Device> LayerKernels for CudaBackend<D> {
             },
             None,
         )
+    }
+
+    fn state_rows(&self, layers: &[&LayerState], row_log: usize) -> Column<D> {
+        self.lay_out_states(layers, row_log)
     }
 
     // Returns a backend that reads its input hidden state from `state` instead of uploading it.

@@ -175,6 +175,7 @@ impl<'a, D: Device> ForwardPass<'a, D> {
             weights,
             matrices,
             hidden_biases: Vec::new(),
+            link_state: None,
             is_refuted: false,
         })
     }
@@ -265,6 +266,7 @@ impl<'a, D: Device> ForwardPass<'a, D> {
             beside: witness.beside,
             x,
             state,
+            link_state: self.link_state.map(|state| state.download(backend)),
         })
     }
 

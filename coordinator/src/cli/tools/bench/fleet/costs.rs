@@ -107,13 +107,6 @@ impl SegmentTimes {
         let witness = steps.forward;
         Self { steps, witness }
     }
-
-    /// Adds the forward pass and the witness of work for which a GPU waits for these cores.
-    fn waiting_for(mut self, cpu: Self, cores: u32) -> Self {
-        self.steps.forward += cpu.steps.forward / f64::from(cores);
-        self.witness += cpu.witness / f64::from(cores);
-        self
-    }
 }
 
 /// The core-seconds of one job's items on the nodes of one fleet. A GPU counts as one core.
@@ -149,12 +142,11 @@ impl<'a> Costs<'a> {
         let on_gpu = |cpu: SegmentTimes| {
             SegmentTimes::on_gpu(cpu.steps.zip(ratios, |seconds, ratio| seconds * ratio))
         };
-        let hybrid_slices = SegmentTimes::on_cpu(&workload.cpu_operations, bound);
         Self {
             cores: 1,
             gpu: Some(gpu),
             embedding: on_gpu(on_cpus.embedding),
-            layer: SegmentTimes::on_gpu(layer).waiting_for(hybrid_slices, on_cpus.cores),
+            layer: SegmentTimes::on_gpu(layer),
             head: on_gpu(on_cpus.head),
             load_s_per_byte: bound.of(Bound::cpu_range(GPU_LOAD_S_PER_BYTE)),
             ..on_cpus

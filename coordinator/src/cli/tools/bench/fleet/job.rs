@@ -58,7 +58,7 @@ impl<'a> Job<'a> {
             registered: model,
             registration,
             context_tokens,
-        } = JobModel::new(home, args, layout, longest_rows)?;
+        } = JobModel::new(home, args, layout, longest_rows.max(args.other_rows))?;
         let is_too_long = rows > model.max_tokens() || args.max_tokens as usize > MAX_TOKENS;
         // The proof of a model without continued proofs fails, and says why.
         let links = (is_too_long && check_model(&(&model).into()).is_ok()).then_some(Step {

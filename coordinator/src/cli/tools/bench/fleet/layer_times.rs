@@ -166,7 +166,8 @@ pub fn write(out: &Out, home: &Home, file: &Path) -> Result<(), Failure> {
     let context = LENGTHS[LENGTHS.len() - 1] + 1;
     let build = |shape: &Shape| RandomModel::int16(shape, 0).with_context(context);
     let model = LayoutArgs::default().blank_registration(home, &build(&shape))?;
-    let sample = SampleGroup::new(&shape, SAMPLE_VOCAB, &build).code(Code::Internal)?;
+    let sample =
+        SampleGroup::new(&shape, SAMPLE_VOCAB, &|shape| Ok(build(shape))).code(Code::Internal)?;
     let mut specs: Vec<&'static GpuSpec> = GpuSpec::all().iter().collect();
     specs.sort_by_key(|spec| spec.name != FIRST_GPU);
     std::fs::create_dir_all(home.root())?;

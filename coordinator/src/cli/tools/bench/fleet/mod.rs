@@ -119,6 +119,9 @@ struct JobArgs {
     /// Whether a preset stands only for the dimensions of seeded weights.
     #[arg(skip)]
     is_seeded: bool,
+    /// The longest text of any other steps that are estimated with the same model.
+    #[arg(skip)]
+    other_rows: usize,
     /// Number of layers [default: the shape's].
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=128))]
     layers: Option<u32>,

@@ -13,10 +13,6 @@ use obelysk_model::validate::internal::{Run, Step, link_limits};
 use obelysk_protocol::verifier::continued::check_model;
 use rayon::prelude::*;
 
-/// The warning that goes with every figure for continued proofs.
-pub const CAVEAT: &str = "the times of continued proofs are a projection: a link's witness is computed on the CPU, which \
-     takes longer than assumed for a GPU";
-
 /// The part of a run that does not depend on the fleet.
 pub struct Projection<'a> {
     run: &'a Run,
@@ -45,23 +41,29 @@ impl<'a> Projection<'a> {
     /// Returns the seconds from the end of each answer until its client has the proof.
     pub fn report(&self, plan: &Plan<'_>) -> Result<RunReport<TimeRange>, Failure> {
         let model = &plan.job.model;
-        let limits = limits_on(plan);
         let seconds = |workload: &Workload| proving_time(plan, workload, 1);
         let report = |(step, history): (&Step, &Option<Workload>)| {
-            let links = step.links(model, limits)?;
-            // A link needs the state of the one before it, so they do not overlap.
-            let link_seconds =
-                (links.iter()).map(|it| seconds(&Workload::of_statement(model, it)?));
+            let (links, continued) = step_time(plan, step)?;
             let times = ProvingTimes {
-                continued: link_seconds.sum::<Result<_, Failure>>()?,
+                continued,
                 whole_history: history.as_ref().map(seconds).transpose()?,
             };
-            Ok(StepReport::new(*step, links.len(), times))
+            Ok(StepReport::new(*step, links, times))
         };
         let steps = self.run.steps().par_iter().zip(&self.histories).map(report);
         let steps = steps.collect::<Result<_, Failure>>()?;
         Ok(RunReport::new(model, self.run, steps))
     }
+}
+
+/// Returns the number of a step's links, and the seconds from its answer until its client has them.
+pub fn step_time(plan: &Plan<'_>, step: &Step) -> Result<(usize, TimeRange), Failure> {
+    let model = &plan.job.model;
+    let links = step.links(model, limits_on(plan))?;
+    // A link needs the state of the one before it, so they do not overlap.
+    let seconds = |link| proving_time(plan, &Workload::of_statement(model, link)?, 1);
+    let total = links.iter().map(seconds).sum::<Result<_, Failure>>()?;
+    Ok((links.len(), total))
 }
 
 /// Returns the proofs of a job's links, or none if one proof covers its text.

@@ -6,7 +6,7 @@ use super::fit::{self, Needs, Shortage};
 use super::generation::GenerationTimes;
 use super::hardware::count;
 use super::plan::Plan;
-use super::projection::{CAVEAT, Projection, link_workloads};
+use super::projection::{Projection, link_workloads};
 use super::times::{Dollars, Rent, Times};
 use super::workload::Workload;
 use crate::cli::common::exit::Failure;
@@ -137,7 +137,7 @@ pub struct Report {
     /// Generation by nodes of release 0.2.0, if they had memory for it.
     earlier_nodes_seconds: Option<GenerationTimes>,
     dollars: Option<Rent>,
-    /// The seconds of proving a run. Those of continued proofs are a projection.
+    /// The seconds of proving a run.
     projected_run: Option<RunReport<TimeRange>>,
 }
 
@@ -192,7 +192,6 @@ impl Report {
         if let Some(run) = &self.projected_run {
             out.heading("Time of proving each step");
             run.print(out, |time| time.to_string());
-            out.field("caveat", CAVEAT);
         }
     }
 
@@ -306,7 +305,6 @@ impl Report {
                 "links",
                 format_args!("{links}, as the text is too long for one proof"),
             );
-            out.field("caveat", CAVEAT);
         }
         if let Some(earlier) = self.earlier_nodes_seconds.filter(|_| out.verbose()) {
             out.field(
@@ -368,11 +366,5 @@ pub fn print_table(out: &Out, reports: &[Report]) {
                 report.fleet
             ));
         }
-    }
-    if reports
-        .iter()
-        .any(|report| report.projected_run.is_some() || report.links.is_some())
-    {
-        out.field("caveat", CAVEAT);
     }
 }

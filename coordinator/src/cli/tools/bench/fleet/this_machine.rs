@@ -6,6 +6,7 @@ use super::generation::GenerationTimes;
 use super::hardware::Fleet;
 use super::job::Job;
 use super::plan::Plan;
+use super::projection::step_time;
 use super::report::Report;
 use super::{HardwareArgs, JobArgs};
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
@@ -13,6 +14,7 @@ use crate::cli::common::home::Home;
 use clap::Parser;
 use obelysk_cuda::device::DeviceInfo;
 use obelysk_cuda::estimate::{GpuSpec, TimeRange};
+use obelysk_model::validate::internal::Step;
 
 pub use super::capacity::TokenRate;
 
@@ -48,14 +50,22 @@ pub struct Estimates {
     /// A token of each user, while proofs run.
     pub token_under_load: TimeRange,
     pub tokens_per_second: TokenRate,
+    /// The proof of each of the agent's steps that was given.
+    pub steps: Vec<TimeRange>,
 }
 
 impl Estimates {
     /// Estimates seeded weights with the `job` options of `bench fleet`.
-    pub fn new(home: &Home, hardware: &Hardware<'_>, job: &[String]) -> Result<Self, Failure> {
+    pub fn new(
+        home: &Home,
+        hardware: &Hardware<'_>,
+        job: &[String],
+        steps: &[Step],
+    ) -> Result<Self, Failure> {
         let link = ["--gbit", LOOPBACK_GBIT, "--latency-ms", "1"].map(String::from);
         let mut options = Options::try_parse_from(link.iter().chain(job)).code(Code::Internal)?;
         options.job.is_seeded = true;
+        options.job.other_rows = steps.last().map_or(0, |step| step.tokens());
         let mut fleet = Fleet::new(&options.hardware)?;
         // The GPU with the least memory limits all, because they share the weights evenly.
         let smallest = hardware.gpus.iter().min_by_key(|gpu| gpu.budget);
@@ -82,6 +92,7 @@ impl Estimates {
         };
         let batch = report.capacity.generating_users as usize;
         let times = &report.seconds;
+        let steps = steps.iter().map(|step| Ok(step_time(&plan, step)?.1));
         Ok(Self {
             shortage: shortage.map(|it| it.problem),
             trees: TimeRange::new(trees_s(Bound::Low), trees_s(Bound::High)),
@@ -90,6 +101,7 @@ impl Estimates {
             token: times.generation.token,
             prove: times.prove,
             token_under_load: GenerationTimes::new(&plan, batch).token_while_proving,
+            steps: steps.collect::<Result<_, Failure>>()?,
             tokens_per_second: report.capacity.tokens_per_second,
         })
     }

@@ -89,8 +89,6 @@ pub struct Workload {
     pub embedding: Segment,
     pub layer: Segment,
     pub head: Segment,
-    /// The part of the average layer whose witness the CPU computes even for a GPU.
-    pub cpu_operations: OperationCounts,
     pub spec_bytes: u64,
     pub challenge_bytes: u64,
     pub proof_bytes: u64,
@@ -170,15 +168,6 @@ impl Workload {
                 .scaled(1.0 / range.len() as f64),
         };
         let head = segments.len() - 1;
-        let layers = model
-            .descriptor
-            .int16()
-            .into_iter()
-            .flat_map(|it| &it.layers);
-        let on_cpu: Vec<OperationCounts> = (layers.zip(&operations[1..]))
-            .filter(|(layer, _)| layer.unpack().has_output_gate())
-            .map(|(_, counts)| counts.clone())
-            .collect();
         let inherited = statement.text().inherited();
         let checked_rows = input
             .sequences
@@ -196,7 +185,6 @@ impl Workload {
             embedding: average(0..1, rows),
             layer: average(1..head, rows),
             head: average(head..head + 1, checked_rows),
-            cpu_operations: OperationCounts::sum(&on_cpu).scaled(1.0 / (head - 1) as f64),
             spec_bytes,
             challenge_bytes,
             // The header repeats the specification and the roots.

@@ -2,11 +2,13 @@
 //! coordinator and a node for each GPU, generates and proves with seeded weights, and compares every
 //! time with the estimate of `bench fleet`.
 
+mod agent;
 mod cluster;
 mod report;
 mod trial;
 
 use super::fleet::this_machine::{Estimates, Hardware};
+use super::layer_on_gpu::LayerOnGpu;
 use super::layout;
 use super::seeded_model::SeededModel;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
@@ -14,10 +16,13 @@ use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use crate::cli::model::register::RegisterOptions;
 use crate::cli::proving::compress::check_writable;
+use agent::AgentArgs;
 use anyhow::anyhow;
 use clap::Args;
 use cluster::LocalMachine;
 use obelysk_cuda::device::{Device as _, DeviceInfo};
+use obelysk_cuda::estimate::{SampleGroup, SampleSize};
+use obelysk_model::random_model::Shape;
 use obelysk_node::DeviceChoice;
 use obelysk_protocol::circuit::descriptor::MAX_TOKENS;
 use report::Report;
@@ -34,6 +39,8 @@ const SHAPES: [&str; 5] = [
     "smollm2-360m",
     "smollm2",
 ];
+/// The vocabulary of the embedding and the head around the profiled layers, which are not timed.
+const SAMPLE_VOCAB: u32 = 1024;
 /// The interval at which the coordinator and the nodes are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A run in which nothing finishes for this long has hung. Loading 70B weights takes a few minutes.
@@ -64,6 +71,8 @@ pub struct MachineArgs {
     /// Time for which those users start new answers. Each gets at least two.
     #[arg(long, default_value_t = 600, value_parser = clap::value_parser!(u64).range(0..=86_400))]
     seconds: u64,
+    #[command(flatten)]
+    agent: AgentArgs,
     /// Keep the hash trees of the weights in this folder, so that later runs skip building them.
     #[arg(long, value_name = "DIR")]
     cache: Option<PathBuf>,
@@ -79,6 +88,7 @@ pub fn run(out: &Out, home: &Home, args: &MachineArgs) -> Result<(), Failure> {
             "a text can have {MAX_TOKENS} tokens here: lower --prompt-tokens or --max-tokens"
         )));
     }
+    args.agent.check()?;
     let device: DeviceChoice = args.device.parse().map_err(Failure::input)?;
     if let Some(shape) = &args.shape {
         layout::parse_shape(shape, args.layers)?;
@@ -110,7 +120,7 @@ fn choose_shape(
             format!("--in-flight={}", args.users),
         ];
         job.extend(args.layers.map(|layers| format!("--layers={layers}")));
-        let estimates = Estimates::new(home, hardware, &job)?;
+        let estimates = Estimates::new(home, hardware, &job, &args.agent.steps())?;
         match &estimates.shortage {
             None => return Ok((shape.to_owned(), estimates)),
             Some(shortage) => refusal = format!("{shape} does not fit this machine: {shortage}"),
@@ -149,7 +159,7 @@ fn measure(
     let parent = args.cache.as_deref().unwrap_or(work_dir.path());
     let options = RegisterOptions::default().device(device.clone());
     let options = options.gpu_only(!gpus.is_empty());
-    let tokens = args.prompt_tokens + args.max_tokens;
+    let tokens = (args.prompt_tokens + args.max_tokens).max(args.agent.text_tokens());
     let started = Instant::now();
     let model = SeededModel::open_or_register(out, home, &shape, tokens, &options, parent)?;
     if !model.was_cached {
@@ -160,7 +170,40 @@ fn measure(
     let trial = Trial::new(args, machine.client(), shape.vocab, started);
     let outcome = follow(out, trial, &mut machine, &estimates, report);
     report.set_cluster(out, machine.devices(), machine.log());
-    outcome
+    outcome?;
+    // The nodes return their GPUs' memory.
+    drop(machine);
+    profile_layers(out, home, args, device, &shape, tokens, report)
+}
+
+/// Times each kernel of one layer group on the first GPU, for a lone answer and for the agent's last
+/// step. That slows a proof down, so the nodes do not do it.
+fn profile_layers(
+    out: &Out,
+    home: &Home,
+    args: &MachineArgs,
+    device: &DeviceChoice,
+    shape: &Shape,
+    context: u32,
+    report: &mut Report,
+) -> Result<(), Failure> {
+    let Some(gpu) = device.open(&home.kernel_cache())?.into_iter().next() else {
+        return Ok(());
+    };
+    let build = |shape: &Shape| Ok(SeededModel::source(shape, context));
+    let vocab = shape.vocab.min(SAMPLE_VOCAB);
+    let sample = SampleGroup::new(shape, vocab, &build).code(Code::Internal)?;
+    let layer = LayerOnGpu::register_group(gpu, &sample, tempfile::tempdir_in(home.root())?)?;
+    let answer = SampleSize::from(args.prompt_tokens + args.max_tokens - 1);
+    report.add_profile(out, "answer", layer.measure(answer)?)?;
+    if let [_, .., step] = args.agent.steps()[..] {
+        let size = SampleSize {
+            tokens: step.tokens() as u32 - 1,
+            inherited: Some(step.inherited_tokens as u32),
+        };
+        report.add_profile(out, "step", layer.measure(size)?)?;
+    }
+    Ok(())
 }
 
 /// Reports a trial's results as they arrive, until it ends, hangs or loses its cluster.
@@ -209,6 +252,9 @@ fn record(
         Event::Token(time) => ("one token", time, Some(estimates.token)),
         Event::Proof(time) => ("prove", time, Some(estimates.prove)),
         Event::TokenUnderLoad(time) => ("token under load", time, Some(estimates.token_under_load)),
+        Event::Step(index, times) => {
+            return report.add_step(out, times, estimates.steps[index]);
+        }
         Event::Verified => return report.count_proof(),
         Event::TokensPerSecond(rate) => {
             return report.add_rate(out, rate, estimates.tokens_per_second);

@@ -2,11 +2,13 @@
 //! run that is killed leaves a report.
 
 use super::MachineArgs;
+use super::agent::StepTimes;
 use crate::cli::args::Cli;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::write_atomic;
 use crate::cli::common::output::{Out, format_size, plural};
 use crate::cli::tools::bench::fleet::this_machine::{Hardware, TokenRate};
+use crate::cli::tools::bench::layer_on_gpu::Measurement;
 use clap::CommandFactory as _;
 use obelysk_cuda::DeviceError;
 use obelysk_cuda::estimate::{GpuSpec, TimeRange};
@@ -39,6 +41,13 @@ struct Step {
 }
 
 #[derive(Serialize)]
+struct AgentStep {
+    #[serde(flatten)]
+    times: StepTimes,
+    proof_estimate: TimeRange,
+}
+
+#[derive(Serialize)]
 struct Throughput {
     measured: f64,
     estimate: TokenRate,
@@ -62,7 +71,10 @@ pub struct Report {
     max_tokens: u32,
     users: u32,
     steps: Vec<Step>,
+    agent: Vec<AgentStep>,
     tokens_per_second: Option<Throughput>,
+    /// One layer of an `answer` and of the agent's `step`, on the first GPU.
+    layers_on_gpu: BTreeMap<&'static str, Measurement>,
     verified_proofs: u32,
     /// How the nodes generated and proved at the end.
     devices: Vec<String>,
@@ -180,6 +192,42 @@ impl Report {
             seconds,
             estimate,
         });
+        self.save()
+    }
+
+    pub fn add_step(
+        &mut self,
+        out: &Out,
+        times: StepTimes,
+        proof_estimate: TimeRange,
+    ) -> Result<(), Failure> {
+        let [total, proof] = [times.seconds, times.proof_seconds].map(TimeRange::exact);
+        out.field(
+            &format!("agent's step {}", self.agent.len() + 1),
+            format_args!(
+                "{:<10} for {} after {}; its proof {proof}, estimate {proof_estimate}: {}",
+                total.to_string(),
+                plural(times.new_tokens, "token"),
+                times.inherited_tokens,
+                compare(times.proof_seconds, proof_estimate)
+            ),
+        );
+        self.agent.push(AgentStep {
+            times,
+            proof_estimate,
+        });
+        self.save()
+    }
+
+    pub fn add_profile(
+        &mut self,
+        out: &Out,
+        name: &'static str,
+        layer: Measurement,
+    ) -> Result<(), Failure> {
+        out.heading(&format!("One layer of the {name}, on the first GPU"));
+        layer.print(out);
+        self.layers_on_gpu.insert(name, layer);
         self.save()
     }
 

@@ -1,10 +1,12 @@
-//! Makes the requests of `bench machine`: first one at a time, and then those of several users, who
-//! ask again while their last answer is proved. The client verifies every proof.
+//! Makes the requests of `bench machine`: first one at a time, then an agent's, and then those of
+//! several users, who ask again while their last answer is proved. The client verifies every proof.
 
 use super::MachineArgs;
+use super::agent::StepTimes;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::progress::Muted;
+use obelysk_model::validate::internal::Step;
 use obelysk_sdk::{Cluster, DraftSource, Inference, Model, Prompt, ProveOptions, Request};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -37,6 +39,8 @@ pub enum Event {
     Prefill(Duration),
     Token(Duration),
     Proof(Duration),
+    /// One of the agent's steps, with its index.
+    Step(usize, StepTimes),
     /// The mean time of a token while all users ask, and proofs run.
     TokenUnderLoad(Duration),
     TokensPerSecond(f64),
@@ -49,6 +53,7 @@ pub struct Trial {
     vocab: u32,
     prompt_tokens: u32,
     max_tokens: u32,
+    steps: Vec<Step>,
     users: u32,
     load_time: Duration,
     started: Instant,
@@ -71,6 +76,7 @@ impl Trial {
             vocab,
             prompt_tokens: args.prompt_tokens,
             max_tokens: args.max_tokens,
+            steps: args.agent.steps(),
             users: args.users,
             load_time: Duration::from_secs(args.seconds),
             started,
@@ -93,6 +99,7 @@ impl Trial {
         let (second, time) = session.generate(self.max_tokens)?;
         session.send(Event::Token(token(time)));
         session.send(Event::Proof(session.prove(&second)?));
+        session.run_agent()?;
 
         let started = Instant::now();
         let times = std::thread::scope(|scope| {
@@ -128,14 +135,12 @@ impl Trial {
     }
 
     /// Returns a prompt that starts like no earlier one, so that the prefix cache does not help.
-    fn next_prompt(&self, tokens: u32) -> Prompt {
+    fn next_prompt(&self, tokens: u32) -> Vec<u32> {
         let number = self.prompts.fetch_add(1, Ordering::Relaxed);
         let step = 31 + number / self.vocab;
-        Prompt::Ids(
-            (0..tokens)
-                .map(|i| (number + step * i) % self.vocab)
-                .collect(),
-        )
+        (0..tokens)
+            .map(|i| (number + step * i) % self.vocab)
+            .collect()
     }
 }
 
@@ -145,8 +150,8 @@ impl Session<'_> {
         let _ = self.events.send(event);
     }
 
-    fn request(&self, prompt_tokens: u32, max_tokens: u32) -> Result<Inference, Failure> {
-        let request = Request::new(self.trial.next_prompt(prompt_tokens))
+    fn request(&self, prompt: Vec<u32>, max_tokens: u32) -> Result<Inference, Failure> {
+        let request = Request::new(Prompt::Ids(prompt))
             .max_tokens(max_tokens as usize)
             .ignore_eos(true);
         Ok(self.cluster.generate(&self.model, &request)?)
@@ -154,7 +159,7 @@ impl Session<'_> {
 
     /// Asks for one token until the nodes have joined, and give it.
     fn wait_for_weights(&self) -> Result<(), Failure> {
-        while let Err(failure) = self.request(1, 1) {
+        while let Err(failure) = self.request(self.trial.next_prompt(1), 1) {
             if self.trial.started.elapsed() > JOIN_TIMEOUT {
                 return Err(failure);
             }
@@ -165,7 +170,8 @@ impl Session<'_> {
 
     fn generate(&self, max_tokens: u32) -> Result<(Inference, Duration), Failure> {
         let started = Instant::now();
-        let inference = self.request(self.trial.prompt_tokens, max_tokens)?;
+        let inference =
+            self.request(self.trial.next_prompt(self.trial.prompt_tokens), max_tokens)?;
         Ok((inference, started.elapsed()))
     }
 
@@ -173,6 +179,36 @@ impl Session<'_> {
         let proof = (self.cluster).prove(&self.model, inference, &ProveOptions::default())?;
         self.send(Event::Verified);
         Ok(proof.proving_time())
+    }
+
+    /// Takes the agent's steps, each of which continues the text and the proof of the one before.
+    fn run_agent(&self) -> Result<(), Failure> {
+        let mut text = Vec::new();
+        let mut options = ProveOptions::default().continuable(true);
+        for (index, step) in self.trial.steps.iter().enumerate() {
+            let started = Instant::now();
+            text.extend(
+                self.trial
+                    .next_prompt(step.sequence.prompt - text.len() as u32),
+            );
+            let inference = self.request(text, step.sequence.completion)?;
+            let generation_seconds = started.elapsed().as_secs_f64();
+            let proof = self.cluster.prove(&self.model, &inference, &options)?;
+            text = inference.ids().to_vec();
+            let times = StepTimes {
+                new_tokens: text.len() - proof.inherited_tokens(),
+                inherited_tokens: proof.inherited_tokens(),
+                generation_seconds,
+                proof_seconds: proof.proving_time().as_secs_f64(),
+                seconds: started.elapsed().as_secs_f64(),
+            };
+            self.send(Event::Verified);
+            self.send(Event::Step(index, times));
+            if let Some(checkpoint) = proof.checkpoint() {
+                options = options.parent(checkpoint);
+            }
+        }
+        Ok(())
     }
 
     /// Asks until the time is over, and returns how long each answer took to generate.

@@ -1,5 +1,6 @@
 //! Computes attention, one block of queries at a time.
 
+use super::keys::Keys;
 use super::soft_cap::CapTable;
 use super::{Cells, Int16Pass, NULL, u32_arg, u64_arg};
 use crate::backend::launch::{Buffer, THREADS_PER_BLOCK, WARP_SIZE};
@@ -8,15 +9,18 @@ use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::Pass;
 use obelysk_protocol::circuit::descriptor::{FeatureMatrix, Latents, LayerParams};
-use obelysk_protocol::circuit::int16::{CARRY_LOW_BITS, Mass};
+use obelysk_protocol::circuit::int16::{CARRY_LOW_BITS, FINE_BITS, Mass};
 use std::ops::Range;
 
 /// Column suffixes for a key of a softmax: its index into the exponential table, a flag that the
 /// index is beyond the table, and the table's values at that index and the one before.
 pub(super) const WEIGHT_COLUMNS: [&str; 4] = [".index", ".beyond", ".p", ".before"];
-/// log2 of the side of the square of scores or attention outputs that a thread computes, if the
-/// blocks of rows and the parts of a head are that large.
-const SQUARE_LOG: usize = 2;
+/// The side of a warp's tile in the two products, as in `attention_products.cu`.
+const PRODUCT_TILE: usize = 32;
+/// Number of warps in a thread block of those products. They share their queries.
+const PRODUCT_WARPS: usize = 4;
+/// Number of keys that a warp of the weighted sums takes. Its tile's atomic additions then cost little.
+const KEYS_PER_WARP: usize = 1024;
 /// Number of softmax rows in a thread block, as in `int16_attention.cu`.
 const SOFTMAX_ROWS: usize = 8;
 /// Number of keys for which a thread block of the softmax gets one more warp. Each thread then has
@@ -43,11 +47,11 @@ pub(super) fn softmax_row_columns(name: impl Fn(&str) -> String, has_sink: bool)
 struct Attention<D: Device> {
     q: Cells<D>,
     k: Cells<D>,
-    /// The values, or their low bits and their rest in fine attention.
-    values: Vec<WeightedValues<D>>,
-    /// Number of rows of `k` and of the values.
-    key_rows: usize,
-    /// The first and the end of each query's keys.
+    v: Cells<D>,
+    keys: Keys,
+    /// The weighted sums of the values, or of their low bits and of their rest in fine attention.
+    sums: Vec<WeightedSums<D>>,
+    /// [`Keys::visible`] on the device.
     visible: Buffer<D>,
     score_shift: u8,
     cap: Option<CapTable<D>>,
@@ -55,18 +59,17 @@ struct Attention<D: Device> {
     mass: Mass,
 }
 
-/// An array that attention's weights are multiplied by.
-struct WeightedValues<D: Device> {
-    values: Cells<D>,
-    /// Receives the weighted sums of values.
+/// The weighted sums of `(value >> shift) & mask`.
+struct WeightedSums<D: Device> {
+    shift: usize,
+    mask: u32,
     sums: Cells<D>,
     /// Whether `sums` was retained, and is therefore complete already.
-    has_sums: bool,
+    is_retained: bool,
 }
 
 impl<D: Device> Int16Pass<'_, '_, D> {
-    /// Runs attention, and returns the accumulators of its output projection. `normed` has all rows
-    /// of the text.
+    /// Runs attention, and returns its rounded output. `normed` has all rows of the text.
     pub(super) fn attention(
         &mut self,
         spec: &LayerParams<'_>,
@@ -74,69 +77,73 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         normed: &Cells<D>,
     ) -> Option<Cells<D>> {
         let features = &spec.features;
-        let keys = pass.keys(self.input.input, spec.window);
+        let own = pass.keys(self.input.input, spec.window);
         let latents = match features.latents {
-            Some(latents) => Some(self.over(&keys.blocks).latents(latents, normed)?),
+            Some(latents) => Some(self.over(&own.blocks).latents(latents, normed)?),
             None => None,
         };
         let [q, k, v] =
-            self.queries_keys_values(spec, &keys.blocks, latents.as_ref().unwrap_or(normed))?;
+            self.queries_keys_values(spec, &own.blocks, latents.as_ref().unwrap_or(normed))?;
         drop(latents);
-        let visible: Vec<[u32; 2]> = keys.ranges.iter().map(|&range| range.into()).collect();
-        let mass = Mass::of_attention(features);
-        let values = match mass {
-            Mass::Standard => vec![v],
-            Mass::Fine => self.over(&keys.blocks).value_limbs(&v)?.into(),
+        let keys = Keys::new(self.input.text(), spec.window, &own, self.blocks.log);
+        let pages = match self.input.prefix {
+            Some(_) => self.extend_state([&k, &v])?,
+            None => Vec::new(),
         };
-        let with_sums = |values| self.with_sums(values, q.len);
+        let pages = &pages[keys.pages.clone()];
+        let mass = Mass::of_attention(features);
+        let parts: &[(usize, u32)] = match mass {
+            Mass::Standard => &[(0, u32::MAX)],
+            Mass::Fine => {
+                // The low bits have no column.
+                let blocks = self.existing_blocks("v", ".coarse");
+                (self.over(&own.blocks)).write_limbs(
+                    &v,
+                    &blocks,
+                    &[".fine", ".coarse"],
+                    FINE_BITS as u8,
+                )?;
+                self.write_coarse_pages(pages, keys.pages.start)?;
+                &[(0, (1 << FINE_BITS) - 1), (FINE_BITS, u32::MAX)]
+            }
+        };
+        let with_sums = |&(shift, mask)| self.weighted_sums(shift, mask, q.len);
         let attention = Attention {
-            values: values.into_iter().map(with_sums).collect(),
+            sums: parts.iter().map(with_sums).collect(),
             q,
-            k,
+            k: self.after_pages(pages, 0, k),
+            v: self.after_pages(pages, 1, v),
             mass,
-            key_rows: pass.rows_of(&keys.blocks).len(),
-            visible: self.pass.backend.constant(cast_slice(&visible)),
+            visible: self.pass.backend.constant(cast_slice(&keys.visible)),
+            keys,
             score_shift: spec.score_shift,
             cap: self.cap_table(),
             sinks: self.upload_biases(&features.sinks).0,
         };
-        for (block, ranges) in keys.ranges.chunks(1 << self.blocks.log).enumerate() {
-            let first = ranges.iter().map(|range| range.0).min()? as usize >> self.blocks.log;
-            let end = pass.blocks.start - keys.blocks.start + block + 1;
-            self.attend(&attention, block, &(first..end))?;
+        for block in 0..self.blocks.count {
+            self.attend(&attention, block, &attention.keys.met_by(block)?)?;
         }
         if let Some(retained) = &self.pass.retained {
-            for weighted in attention.values.iter().filter(|it| !it.has_sums) {
+            for weighted in attention.sums.iter().filter(|it| !it.is_retained) {
                 retained.retain(&weighted.sums.data);
             }
         }
-        let mix = self.round_mix(&attention.values, features.mix_shift().into())?;
-        drop(attention);
-        self.write_two_limbs(&mix, "mix", spec.o.low)?;
-        self.multiply_next(1, &mix, 2, spec.o.low)
+        self.round_mix(&attention.sums, features.mix_shift().into())
     }
 
-    /// Splits the values of fine attention into their low bits and the rest, which is a column.
-    fn value_limbs(&mut self, v: &Cells<D>) -> Option<[Cells<D>; 2]> {
-        let limbs =
-            [0, 1].map(|limb| self.compute_cells("value_limbs", v.len, &[v.arg(), Arg::U32(limb)]));
-        self.write_column(&limbs[1], "v", ".coarse")?;
-        Some(limbs)
-    }
-
-    /// Pairs `values` with their `len` retained sums, or with room for those.
-    fn with_sums(&self, values: Cells<D>, len: usize) -> WeightedValues<D> {
+    /// Returns `len` retained sums, or else zeros to which they are added.
+    fn weighted_sums(&self, shift: usize, mask: u32, len: usize) -> WeightedSums<D> {
         let retained = self.pass.retained.as_ref().and_then(RetainedSteps::reuse);
-        WeightedValues {
-            values,
-            has_sums: retained.is_some(),
-            sums: retained
-                .map_or_else(|| self.pass.allocate_cells(len), |data| Cells { data, len }),
+        WeightedSums {
+            shift,
+            mask,
+            is_retained: retained.is_some(),
+            sums: retained.map_or_else(|| self.pass.zero_cells(len), |data| Cells { data, len }),
         }
     }
 
     /// Writes the columns of the weighted sums, and rounds `shift` bits off them.
-    fn round_mix(&mut self, values: &[WeightedValues<D>], shift: usize) -> Option<Cells<D>> {
+    fn round_mix(&mut self, values: &[WeightedSums<D>], shift: usize) -> Option<Cells<D>> {
         let [low, coarse] = values else {
             let sums = &values.first()?.sums;
             let mix = self.coarsen(sums, None, shift);
@@ -164,9 +171,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     fn latents(&mut self, spec: Latents, normed: &Cells<D>) -> Option<Cells<D>> {
         let rows = self.rows();
         let text_rows = self.input.positions.len();
-        let matrix = self.pass.matrices[self.matrix_index(FeatureMatrix::Latent)?];
-        let inputs = self.pass.limb_inputs(&self.select_rows(normed), rows, 1, 0);
-        let acc = self.pass.multiply(&[matrix], None, &inputs, rows)?;
+        let acc = self.multiply_feature(FeatureMatrix::Latent, &self.select_rows(normed), 1, 0)?;
         let out = self.pass.allocate_cells(spec.width() * text_rows);
         for (i, (name, part)) in Latents::NAMES.into_iter().zip(spec.parts()).enumerate() {
             let acc = acc.slice(part.start * rows, part.len() * rows);
@@ -227,63 +232,60 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         Some([q, k, v])
     }
 
-    /// Computes the weighted sums of the queries in `block`, which see keys in `key_blocks`.
+    /// Computes the weighted sums of the queries in `block`, which meet these keys.
     fn attend(
         &mut self,
         attention: &Attention<D>,
         block: usize,
-        key_blocks: &Range<usize>,
+        keys: &Range<usize>,
     ) -> Option<()> {
         let model = self.input.model;
+        let backend = self.pass.backend;
         let token_log = self.blocks.log;
         let order = model.order();
-        let keys = key_blocks.len() << token_log;
-        let has_squares = token_log.min(order.part_log()) >= SQUARE_LOG;
-        let side = if has_squares { 1 << SQUARE_LOG } else { 1 };
+        let heads = model.heads as usize;
         let shape = [
             self.rows_arg(),
-            u64_arg(attention.key_rows),
+            u64_arg(attention.keys.len()),
             self.token_arg(),
             u32_arg(order.low_log()),
-            u32_arg(model.heads as usize >> order.low_log()),
+            u32_arg(heads >> order.low_log()),
             u32_arg(order.blocks()),
-            u32_arg(keys),
-            u32_arg(side),
+            u32_arg(keys.len()),
         ];
+        // Every head has this many tiles for each 32 queries.
+        let launch = |kernel, tiles: usize, args: &[&[Arg]]| {
+            let warps = heads * (1usize << token_log).div_ceil(PRODUCT_TILE) * tiles;
+            let threads = PRODUCT_WARPS.min(warps) as u32 * WARP_SIZE;
+            let blocks = warps.div_ceil(PRODUCT_WARPS) as u64;
+            backend.launch_grid(kernel, blocks, threads, 0, &args.concat());
+        };
         let first_query = block << token_log;
-        let first_key = key_blocks.start << token_log;
-        let scores = self
-            .pass
-            .allocate_cells((model.heads as usize * keys) << token_log);
-        let squares = scores.len / (side * side);
+        let scores = self.pass.allocate_cells((heads * keys.len()) << token_log);
         let inputs = [
             attention.q.arg_at(first_query),
-            attention.k.arg_at(first_key),
+            attention.k.arg_at(keys.start),
         ];
-        let other_args = [
-            u32_arg(model.qk_part_log()),
-            u32_arg(model.qk_parts()),
-            u64_arg(squares),
-            scores.arg(),
-        ];
-        let args = [&inputs[..], &shape, &other_args].concat();
-        self.pass
-            .backend
-            .launch_over("block_scores", squares as u64, &args);
+        let channels = [model.qk_part_log(), model.head_dim as usize].map(u32_arg);
+        let tiles = keys.len().div_ceil(PRODUCT_TILE);
+        launch(
+            "block_scores",
+            tiles,
+            &[&inputs, &shape, &channels, &[scores.arg()]],
+        );
 
-        let weights = self.softmax(attention, block, key_blocks, scores)?;
-        for weighted in attention.values.iter().filter(|it| !it.has_sums) {
-            let squares = weighted.sums.len / self.blocks.count / (side * side);
-            let inputs = [weights.arg(), weighted.values.arg_at(first_key)];
-            let other_args = [
-                u32_arg(order.part_log()),
-                u64_arg(squares),
+        let weights = self.softmax(attention, block, keys, scores)?;
+        let inputs = [weights.arg(), attention.v.arg_at(keys.start)];
+        let sizes = [order.part_log(), model.head_dim as usize, KEYS_PER_WARP].map(u32_arg);
+        let tiles =
+            keys.len().div_ceil(KEYS_PER_WARP) * (model.head_dim as usize).div_ceil(PRODUCT_TILE);
+        for weighted in attention.sums.iter().filter(|it| !it.is_retained) {
+            let output = [
+                u32_arg(weighted.shift),
+                Arg::U32(weighted.mask),
                 weighted.sums.arg_at(first_query),
             ];
-            let args = [&inputs[..], &shape, &other_args].concat();
-            self.pass
-                .backend
-                .launch_over("block_mix", squares as u64, &args);
+            launch("block_mix", tiles, &[&inputs, &shape, &sizes, &output]);
         }
         Some(())
     }
@@ -293,28 +295,19 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         &mut self,
         attention: &Attention<D>,
         block: usize,
-        key_blocks: &Range<usize>,
+        keys: &Range<usize>,
         scores: Cells<D>,
     ) -> Option<Cells<D>> {
-        let token_log = self.blocks.log;
         let low_log = self.input.model.order().low_log();
         // Heads form blocks of `2^low_log`; `groups` counts the blocks of query heads.
         let groups = self.input.model.heads as usize >> low_log;
-        let keys = key_blocks.len() << token_log;
-        let queries = scores.len / keys;
+        let queries = scores.len / keys.len();
         let pairs = |group| {
-            key_blocks
-                .clone()
-                .map(move |key_block| format!("score.{block}.{key_block}.{group}"))
+            let numbers = attention.keys.block_numbers(keys);
+            numbers.map(move |key_block| format!("score.{block}.{key_block}.{group}"))
         };
         let names: Vec<String> = (0..groups).flat_map(pairs).collect();
-        let is_lean = self
-            .pass
-            .store
-            .contains(&format!("mass.{}.far", block * groups));
-        let is_committed = |column: &str| !(is_lean && column.ends_with(".beyond"));
-        let mut suffixes = [&WEIGHT_COLUMNS[..], &[".sum"]].concat();
-        suffixes.retain(|suffix| is_committed(suffix));
+        let suffixes = [&WEIGHT_COLUMNS[..], &[".sum"]].concat();
         let score_columns = self.take_targets(&names, &suffixes, scores.len)?;
         let (scores, uncapped) = match &attention.cap {
             Some(cap) => (
@@ -323,40 +316,39 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             ),
             None => (scores, None),
         };
+        let row_columns = |i| {
+            let columns = softmax_row_columns(|part| format!("{part}.{i}"), true);
+            columns.into_iter().chain([format!("mass.{i}.far")])
+        };
         let names: Vec<String> = (block * groups..(block + 1) * groups)
-            .flat_map(|i| {
-                softmax_row_columns(|part| format!("{part}.{i}"), attention.sinks.is_some())
-                    .into_iter()
-                    .filter(|column| is_committed(column))
-                    .chain(is_lean.then(|| format!("mass.{i}.far")))
-            })
+            .flat_map(row_columns)
             .collect();
-        let query_columns = self
-            .pass
-            .store
-            .take_targets(&names, names.len() / groups, queries)?;
+        let query_columns =
+            (self.pass.store).take_targets(&names, names.len() / groups, queries)?;
         let [exp_at, exp_before] = self.exp_tables(attention.mass);
+        let first_query = block << self.blocks.log;
+        let [score_addresses, score_log] = score_columns.args();
         let args = [
             scores.arg(),
             uncapped.as_ref().map_or(NULL, Cells::arg),
             attention.sinks.as_ref().map_or(NULL, Buffer::arg),
             exp_at.arg(),
             exp_before.arg(),
-            attention
-                .visible
-                .arg_at(size_of::<[u32; 2]>() * (block << token_log)),
+            (attention.visible).arg_at(size_of::<[u32; 2]>() * first_query),
             self.token_arg(),
             u32_arg(low_log),
             Arg::U32(attention.score_shift.into()),
-            u32_arg(key_blocks.start << token_log),
-            u32_arg(keys),
-            Arg::U32(is_lean.into()),
-            score_columns.addresses.arg(),
+            u32_arg(keys.start),
+            u32_arg(keys.len()),
+            u32_arg(attention.keys.gap.start),
+            u32_arg(attention.keys.gap.len()),
+            score_addresses,
+            score_log,
             query_columns.addresses.arg(),
             u64_arg(queries),
         ];
         let warps =
-            (keys.div_ceil(SOFTMAX_KEYS_PER_WARP) as u32).min(THREADS_PER_BLOCK / WARP_SIZE);
+            (keys.len().div_ceil(SOFTMAX_KEYS_PER_WARP) as u32).min(THREADS_PER_BLOCK / WARP_SIZE);
         self.pass.backend.launch_grid(
             "block_softmax",
             queries.div_ceil(SOFTMAX_ROWS) as u64,

@@ -8,11 +8,14 @@ use super::{Cells, ForwardPass, Int16Pass, NULL};
 use crate::backend::launch::Buffer;
 use crate::device::{Arg, Device};
 use bytemuck::{Pod, Zeroable, cast_slice};
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::input::CheckedRow;
 use obelysk_protocol::circuit::int16::{ABSENT, GAP_LOGS, best_offset, padding_token};
-use obelysk_protocol::circuit::lists::{self, MASS_GAP_LOGS, MASS_LIMB_LOG, MassTable};
+use obelysk_protocol::circuit::lists::{
+    self, ListedToken, LogitBounds, MASS_GAP_LOGS, MASS_LIMB_LOG, MassTable,
+};
 use obelysk_protocol::circuit::sampling::gumbel_tables;
 use obelysk_shard::kernels::layer::Int16Input;
 
@@ -33,6 +36,10 @@ const TOKENS_PER_THREAD: usize = 4;
 #[derive(Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 struct HeadRow {
+    /// The address of the row's mask, with a bit for each token, or 0.
+    allowed: u64,
+    /// The address of a bounded row's bounds, or 0.
+    bounds: u64,
     /// The row in the residual stream, or [`NO_INDEX`] for padding.
     source: u32,
     /// The claimed token.
@@ -43,6 +50,7 @@ struct HeadRow {
     listed: [u32; 2],
     /// The parameters of the sampling noise, which are zero for a greedy row.
     noise: [u32; 6],
+    unused: u32,
 }
 
 impl HeadRow {
@@ -85,13 +93,12 @@ fn head_rows(model: &Int16Model, claims: &[lists::HeadRow], blocks: TokenBlocks)
 
 /// Returns the id and the offset of each listed token of a row, as `logits.cu` reads them.
 fn listed_tokens(claim: &lists::HeadRow) -> impl Iterator<Item = [u32; 2]> {
-    let others = claim.list.others.iter();
-    others.map(|token| {
-        [
-            token.id,
-            token.gap_offset(claim.list.anchor).cast_unsigned(),
-        ]
-    })
+    // The bound of a candidate is its logit.
+    let offset = |token: &ListedToken| match claim.bounded {
+        Some(_) => 0,
+        None => token.gap_offset(claim.list.anchor).cast_unsigned(),
+    };
+    (claim.list.others.iter()).map(move |token| [token.id, offset(token)])
 }
 
 /// The head's accumulators.
@@ -134,16 +141,17 @@ impl<D: Device> ForwardPass<'_, D> {
     /// Runs the head.
     pub(in super::super) fn int16_head(&mut self, input: Int16Input<'_>) -> Option<()> {
         let model = input.model;
-        let claims = lists::head_rows(input.input).ok()?;
+        let claims = input.text().head_rows().ok()?;
         let checked: Vec<CheckedRow> = claims.iter().map(|claim| claim.checked).collect();
-        let blocks = TokenBlocks::of_head(checked.len());
+        let blocks = TokenBlocks::of_head(input.text().head_size());
         let source_rows = input.positions.len();
         let is_in_range =
             |row: &CheckedRow| (row.row as usize) < source_rows && row.target < model.vocab;
         if blocks.log != self.token_log() || !checked.iter().all(is_in_range) {
             return None;
         }
-        let rows = head_rows(model, &claims, blocks);
+        let mut rows = head_rows(model, &claims, blocks);
+        let _restrictions = self.upload_restrictions(input, &claims, &mut rows)?;
         let targets: Vec<u32> = rows.iter().map(|row| row.target).collect();
         self.write_hidden_tokens(input.input)?;
         self.write_hidden_targets(model, &targets)?;
@@ -171,6 +179,34 @@ impl<D: Device> ForwardPass<'_, D> {
             .with_blocks(blocks)
             .project_selected(&selected)?;
         self.write_logit_gaps(model, &acc, &claims, &rows, &row_table)
+    }
+
+    /// Uploads the masks and the bounds of the rows that have any, and enters their addresses. The
+    /// result must outlive the kernels that read them.
+    fn upload_restrictions(
+        &self,
+        input: Int16Input<'_>,
+        claims: &[lists::HeadRow],
+        rows: &mut [HeadRow],
+    ) -> Option<Vec<Buffer<D>>> {
+        let tokens = input.model.head_outputs();
+        let bounds = LogitBounds::new(input.model, input.text()).ok()?;
+        let of_row = |claim: &lists::HeadRow| bounds.of_tokens(claim.bounded?, 0, tokens);
+        let bounds: Vec<Option<Vec<i32>>> = claims.par_iter().map(of_row).collect();
+        let mut buffers = Vec::new();
+        let mut address_of = |buffer: Buffer<D>| buffers.push_mut(buffer).address();
+        for ((row, claim), bounds) in rows.iter_mut().zip(claims).zip(bounds) {
+            if let Some(mask) = claim.mask.as_ref().filter(|mask| !mask.is_free()) {
+                let mut words = mask.words().to_vec();
+                words.resize(tokens.div_ceil(u32::BITS as usize), 0);
+                // Most masks repeat, so they are constants.
+                row.allowed = address_of(self.backend.constant(cast_slice(&words)));
+            }
+            if let Some(bounds) = bounds {
+                row.bounds = address_of(self.backend.upload(cast_slice(&bounds)));
+            }
+        }
+        Some(buffers)
     }
 
     /// Writes the columns of the claimed tokens' logits and of all gaps. `row_table` holds `rows`.
@@ -264,7 +300,8 @@ impl<D: Device> ForwardPass<'_, D> {
         let is_true = |(row, claim): (usize, &lists::HeadRow)| {
             claim.mass.is_none_or(|mass| mass == [low[row], high[row]])
         };
-        if !claims.iter().enumerate().all(is_true) {
+        self.is_refuted = !claims.iter().enumerate().all(is_true);
+        if self.is_refuted {
             return None;
         }
         let rows = 1 << self.token_log();

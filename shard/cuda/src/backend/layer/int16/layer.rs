@@ -21,10 +21,6 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     /// Runs the pass and returns the hidden state after it.
     pub(in super::super) fn layer(&mut self, pass: &Pass) -> Option<Cells<D>> {
         let spec = self.input.model.layers[self.input.layer].unpack();
-        // The CPU computes the witness of a delta slice, and that of gated attention.
-        if spec.has_output_gate() {
-            return None;
-        }
         let input = self.input_stream(pass)?;
         let mut own = self.over(&pass.blocks);
         let output = own.apply_layer(&spec, pass, &input)?;
@@ -83,8 +79,13 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             x = self.coarsen(&x, None, features.stream_shift.into());
             self.write_two_limbs(&x, "shifted", SHIFTED_LOW_BITS)?;
         }
-        if spec.has_attention() {
-            let acc = self.attention(spec, pass, &input.normed)?;
+        let mixed = match &features.delta_rule {
+            Some(rule) => Some(self.delta_rule(rule, &input.normed)?),
+            None if spec.has_attention() => Some(self.attention(spec, pass, &input.normed)?),
+            None => None,
+        };
+        if let Some(mixed) = mixed {
+            let acc = self.project_output(spec, mixed, &input.normed)?;
             x = self.add_branch(spec, Branch::Attention, &x, &acc)?;
         }
         if spec.has_feed_forward() {

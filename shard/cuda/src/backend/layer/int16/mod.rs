@@ -4,16 +4,22 @@
 //! `obelysk_model::infer::int16` and `obelysk_shard::witness::int16`.
 
 mod attention;
+mod delta;
 mod dense_block;
 mod experts;
 mod head;
+mod keys;
 mod layer;
 mod norm;
+mod output_gate;
 mod residual;
 mod rope;
 mod router;
 mod sigmoid;
 mod soft_cap;
+mod state;
+
+pub(super) use state::NewState;
 
 use super::super::launch::Buffer;
 use super::column_store::{ColumnTargets, block_names, column_names};
@@ -209,6 +215,19 @@ impl<'r, 'a, D: Device> Int16Pass<'r, 'a, D> {
     ) -> Option<Cells<D>> {
         let inputs = self.pass.limb_inputs(x, self.rows(), limbs, bits);
         self.pass.multiply_next(count, &inputs, limbs * self.rows())
+    }
+
+    /// Like [`Self::multiply_next`], for a feature's matrix.
+    fn multiply_feature(
+        &self,
+        kind: FeatureMatrix,
+        x: &Cells<D>,
+        limbs: usize,
+        bits: u8,
+    ) -> Option<Cells<D>> {
+        let matrix = self.pass.matrices[self.matrix_index(kind)?];
+        let inputs = self.pass.limb_inputs(x, self.rows(), limbs, bits);
+        (self.pass).multiply(&[matrix], None, &inputs, limbs * self.rows())
     }
 
     /// Rounds accumulators to 16-bit values and applies the biases, without writing any columns.

@@ -3,7 +3,7 @@
 use super::super::STREAM_LIMBS;
 use super::super::column_store::{ColumnTargets, block_names, part_block_names};
 use super::{Cells, Int16Pass, NULL, optional_targets, u32_arg, u64_arg};
-use crate::device::{Arg, Device};
+use crate::device::Device;
 use obelysk_model::gains;
 use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::descriptor::{FeatureMatrix, NormShape, NormSpec, PostNorm, QkNorm};
@@ -39,8 +39,8 @@ fn norm_row_suffixes(has_low_limb: bool) -> Vec<String> {
 }
 
 /// The result of a norm.
-struct Normed<D: Device> {
-    values: Cells<D>,
+pub(super) struct Normed<D: Device> {
+    pub values: Cells<D>,
     /// The factor by which each row was scaled.
     mantissas: Cells<D>,
 }
@@ -54,12 +54,12 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         spec: &NormSpec,
     ) -> Option<Cells<D>> {
         let blocks = block_names(name, self.blocks.count);
-        Some(self.write_norm(&blocks, x, spec.eps)?.values)
+        Some(self.write_norm(&blocks, x, &[spec.eps])?.values)
     }
 
     /// Computes a norm that has no columns in this segment.
     pub(super) fn normalise(&self, x: &Cells<D>, spec: &NormSpec) -> Cells<D> {
-        self.compute_norm(x, spec.eps, None).values
+        self.compute_norm(x, &[spec.eps], None).values
     }
 
     /// Normalises the queries (`side` 0) or the keys (1), and applies their gains.
@@ -104,7 +104,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             log: self.blocks.log + low_log,
             count: blocks.len(),
         };
-        let normed = self.with_blocks(rows).write_norm(&blocks, &x, eps)?;
+        let normed = self.with_blocks(rows).write_norm(&blocks, &x, &[eps])?;
         let gains = gains.map_or(NULL, Cells::arg);
         let args = [&[normed.values.arg(), gains][..], &order].concat();
         Some(self.compute_cells("qk_norm_outputs", y.len, &args))
@@ -118,7 +118,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         gains: FeatureMatrix,
         x: &Cells<D>,
     ) -> Option<Cells<D>> {
-        let normed = self.write_norm(&block_names(name, self.blocks.count), x, spec.eps)?;
+        let normed = self.write_norm(&block_names(name, self.blocks.count), x, &[spec.eps])?;
         let low_gains = self.gains(gains, 0)?;
         let high_gains = self.gains(gains, 1)?;
         let fractions = if spec.keeps_fraction {
@@ -160,8 +160,14 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         Some(gains)
     }
 
-    /// Computes a norm and writes its columns. `blocks` has a name for each block of rows.
-    fn write_norm(&mut self, blocks: &[String], x: &Cells<D>, eps: u64) -> Option<Normed<D>> {
+    /// Computes a norm and writes its columns. `blocks` has a name for each block of rows. The epsilons
+    /// share the rows equally.
+    pub(super) fn write_norm(
+        &mut self,
+        blocks: &[String],
+        x: &Cells<D>,
+        eps: &[u64],
+    ) -> Option<Normed<D>> {
         // The input of a QK norm has no low limb.
         let has_low_limb = self
             .pass
@@ -182,7 +188,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     fn compute_norm(
         &self,
         x: &Cells<D>,
-        eps: u64,
+        eps: &[u64],
         targets: Option<&ColumnTargets<D>>,
     ) -> Normed<D> {
         let backend = self.pass.backend;
@@ -206,12 +212,14 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         let [addresses, log] = optional_targets(targets);
         let kinds = u32_arg(targets.map_or(0, |targets| targets.kinds));
         let table = self.pass.upload_integers(&reciprocals().1);
+        let epsilons = backend.upload_u64(eps);
         let mantissas = self.compute_cells(
             "scale_rows",
             rows,
             &[
                 sums.arg(),
-                Arg::U64(eps),
+                epsilons.arg(),
+                u64_arg(rows / eps.len()),
                 table.arg(),
                 kinds,
                 addresses,
