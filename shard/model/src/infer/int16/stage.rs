@@ -8,6 +8,8 @@
 //! sequences. Second, the saved rows are the hidden states that proving starts from, once the
 //! [padding](Chunk::padding) has also gone through the pipeline.
 
+mod saved_values;
+
 use super::super::batching::MAX_ROWS_PER_STEP;
 use super::super::sequences::{InputToken, KvHeadCache, LayerCaches};
 use super::super::source::{Repeated, Source};
@@ -26,6 +28,8 @@ use obelysk_protocol::circuit::decoding::Chooser;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::lists::{SequenceLists, TokenMask};
 use obelysk_protocol::circuit::sampling::NoiseSource;
+use saved_values::SavedValues;
+use std::borrow::Cow;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -163,7 +167,7 @@ struct SequenceState {
     padding_after: Option<Prefix>,
     /// The stage's input, followed by the output of each of its segments except the head. All are
     /// stored row by row. Those that the stage does not save stay empty.
-    boundaries: Vec<Vec<i32>>,
+    boundaries: Vec<SavedValues>,
     /// The KV cache on the CPU, indexed by layer and KV head.
     cache: Vec<Vec<KvHeadCache>>,
     /// The recurrent state of each layer on the CPU.
@@ -256,7 +260,7 @@ impl Stage {
         segment: usize,
         sequence: u64,
         rows: Range<usize>,
-    ) -> Option<&[i32]> {
+    ) -> Option<Cow<'_, [i32]>> {
         let boundary = segment.checked_sub(self.segments.start)?;
         let saved = self.sequences.get(&sequence)?.boundaries.get(boundary)?;
         let width = row_width(descriptor, segment);
@@ -413,7 +417,8 @@ impl Stage {
             if padding_after.is_some_and(|prefix| !self.has_rows(prefix)) {
                 continue;
             }
-            for (i, input) in state.boundaries[0].chunks(values_per_chunk).enumerate() {
+            let inputs = state.boundaries[0].slice(0..state.boundaries[0].len());
+            for (i, input) in inputs.chunks(values_per_chunk).enumerate() {
                 let chunk = Chunk {
                     padding_after,
                     ..Chunk::new(sequence, i * MAX_ROWS_PER_STEP, input)
@@ -473,7 +478,7 @@ impl Stage {
         SequenceState {
             rows: 0,
             padding_after: None,
-            boundaries: vec![Vec::new(); boundary_count],
+            boundaries: vec![SavedValues::default(); boundary_count],
             cache: vec![vec![KvHeadCache::default(); descriptor.kv_heads as usize]; layers],
             recurrent: vec![RecurrentCache::default(); layers],
             accelerator_cache: self.active_offload().map(Offload::new_cache),
@@ -493,7 +498,7 @@ impl Stage {
         state.rows = 0;
         state.padding_after = Some(prefix);
         state.first_out_of_range = None;
-        state.boundaries.fill(Vec::new());
+        state.boundaries.fill(SavedValues::default());
         Ok(state)
     }
 
@@ -521,7 +526,8 @@ impl Stage {
         state.rows = self.resumable(original, prefix.rows);
         state.first_out_of_range = original.first_out_of_range.filter(|&row| row < prefix.rows);
         for (copy, saved) in state.boundaries.iter_mut().zip(&original.boundaries) {
-            *copy = saved[..saved.len() / original.rows.max(1) * state.rows].to_vec();
+            copy.clone_from(saved);
+            copy.truncate(saved.len() / original.rows.max(1) * state.rows);
         }
         let caches = original
             .accelerator_cache
@@ -541,7 +547,7 @@ impl Stage {
             state.recurrent = layers.map(|layer| layer.forked(prefix.rows)).collect();
         }
         let width = self.input_width(descriptor);
-        let gap = &original.boundaries[0][state.rows * width..prefix.rows * width];
+        let gap = original.boundaries[0].slice(state.rows * width..prefix.rows * width);
         for input in gap.chunks(MAX_ROWS_PER_STEP * width) {
             let chunk = Chunk::new(prefix.sequence, state.rows, input);
             let states = std::slice::from_mut(&mut state);
@@ -585,8 +591,9 @@ impl Stage {
                 max: descriptor.positions as usize,
             });
         }
-        let saved = state.boundaries[0][chunk.start * width..].chunks_exact(width);
-        let matching_rows = saved
+        let input = &state.boundaries[0];
+        let end = input.len().min((chunk.start + rows) * width);
+        let matching_rows = (input.slice(chunk.start * width..end).chunks_exact(width))
             .zip(chunk.input.chunks_exact(width))
             .take_while(|(saved, new)| saved == new)
             .count();
@@ -722,12 +729,12 @@ impl Stage {
         let mut choices = Vec::new();
         for (chunk, state) in chunks.iter().zip(states) {
             let end = chunk.start + chunk.input.len() / self.input_width(descriptor);
-            let last_boundary = state.boundaries.last().map_or(&[][..], Vec::as_slice);
+            let last_boundary = &state.boundaries[state.boundaries.len() - 1];
             if !self.has_head(descriptor) {
-                x.extend_from_slice(&last_boundary[chunk.start * width..end * width]);
+                x.extend_from_slice(&last_boundary.slice(chunk.start * width..end * width));
             } else {
                 let rows = end - chunk.token_rows..end;
-                x.extend_from_slice(&last_boundary[rows.start * width..end * width]);
+                x.extend_from_slice(&last_boundary.slice(rows.start * width..end * width));
                 for row in rows {
                     let choice = chunk.decider.after(descriptor, row);
                     choices.push(choice.ok_or(InferError::Sequence(chunk.sequence as usize))?);
@@ -779,7 +786,7 @@ impl Stage {
             });
             accelerated.map_or_else(|| logits::on_cpu(descriptor, source, states), Ok)
         };
-        list_tokens(descriptor, &head, given, tokens.start, states, progress)
+        list_tokens(descriptor, &head, given, tokens.start, &states, progress)
     }
 
     /// Removes sequences from the stage and returns their saved rows, from which a proof's hidden
@@ -841,7 +848,7 @@ impl Batch {
                 .map(|row| if state.is_padding() { 0 } else { row as u32 }),
         );
         self.input.extend_from_slice(
-            &state.boundaries[0][rows.start * input_width..rows.end * input_width],
+            &state.boundaries[0].slice(rows.start * input_width..rows.end * input_width),
         );
         self.rows_per_chunk.push(new_rows);
     }
@@ -951,9 +958,7 @@ impl StateReceiver for RowSaver<'_> {
             sequence_end += row_count * width;
             let missing = sequence_end.saturating_sub(self.received);
             let (own, later) = values.split_at(missing.min(values.len()));
-            let saved = &mut state.boundaries[boundary];
-            saved.reserve(missing);
-            saved.extend_from_slice(own);
+            state.boundaries[boundary].extend_from_slice(own);
             self.received += own.len();
             values = later;
         }
@@ -997,7 +1002,7 @@ pub struct SavedRows {
     /// The number of values per row at each boundary.
     widths: Vec<usize>,
     prefixes: Vec<Prefix>,
-    boundaries: BTreeMap<u64, Vec<Vec<i32>>>,
+    boundaries: BTreeMap<u64, Vec<SavedValues>>,
 }
 
 impl SavedRows {
@@ -1016,14 +1021,10 @@ impl SavedRows {
             self.boundaries
                 .get(&prefix.sequence)?
                 .get(boundary)?
-                .get(..prefix.rows * width)
+                .get(0..prefix.rows * width)
         };
-        let rows: Vec<&[i32]> = self
-            .prefixes
-            .iter()
-            .filter_map(prefix_rows)
-            .flat_map(|x| x.chunks_exact(width))
-            .collect();
+        let texts: Vec<_> = self.prefixes.iter().filter_map(prefix_rows).collect();
+        let rows: Vec<&[i32]> = texts.iter().flat_map(|x| x.chunks_exact(width)).collect();
         channel_major(&rows)
     }
 }
