@@ -65,7 +65,7 @@ fn an_unusable_machine_is_refused_by_prove_and_by_the_doctor() {
             &[
                 "no device cuda:0",
                 "CUDA_VISIBLE_DEVICES",
-                "remove --device",
+                "use --device cpu",
             ],
         ),
         (
@@ -74,7 +74,7 @@ fn an_unusable_machine_is_refused_by_prove_and_by_the_doctor() {
         ),
         (
             healthy.with(Setting::Architecture, 61),
-            &["sm_61", "remove --device"],
+            &["sm_61", "use --device cpu"],
         ),
         (
             cuda_13.clone(),

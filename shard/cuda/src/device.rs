@@ -18,12 +18,12 @@ pub use crate::compat::device::*;
 pub enum DeviceError {
     /// The NVIDIA driver is not installed.
     #[error(
-        "no NVIDIA driver on this machine (libcuda is missing): install one, or remove --device"
+        "no NVIDIA driver on this machine (libcuda is missing): install one, or use --device cpu"
     )]
     NoDriver,
     /// The driver failed to initialise, is too old, or does not suit the run-time compiler. The text
     /// gives the cause and the remedy.
-    #[error("the NVIDIA driver cannot be used: {0}, or remove --device")]
+    #[error("the NVIDIA driver cannot be used: {0}, or use --device cpu")]
     Driver(String),
     /// The run-time compiler (NVRTC) is not installed.
     #[error(
@@ -45,7 +45,7 @@ pub enum DeviceError {
     },
     /// There is no device with the requested number.
     #[error(
-        "there is no device cuda:{wanted}; the driver reports {found} GPU(s): {}, or remove --device",
+        "there is no device cuda:{wanted}; the driver reports {found} GPU(s): {}, or use --device cpu",
         remedy_for_missing_device(*found)
     )]
     NoDevice {
@@ -56,8 +56,8 @@ pub enum DeviceError {
     },
     /// The GPU's architecture is too old.
     #[error(
-        "{name} has architecture sm_{found}, but the kernels need sm_{needed} or newer: remove \
-         --device on this machine"
+        "{name} has architecture sm_{found}, but the kernels need sm_{needed} or newer: use \
+         --device cpu on this machine"
     )]
     Architecture {
         /// Name of the GPU.
