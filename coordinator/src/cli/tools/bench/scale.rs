@@ -298,6 +298,8 @@ impl CappedCluster {
             join_command.args([
                 "node",
                 "join",
+                "--device",
+                "cpu",
                 "--name",
                 &name,
                 "--threads",
