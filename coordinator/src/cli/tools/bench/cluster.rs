@@ -179,7 +179,7 @@ fn measure(
         control_bytes = control_bytes.max(messages);
         bulk_bytes = bulk_bytes.max(blobs);
     }
-    cluster.stop();
+    drop(cluster);
     let mut overheads: Vec<f64> = cluster_costs
         .iter()
         .zip(&single_costs)
