@@ -1,33 +1,44 @@
 //! Runs a local cluster: a coordinator in this process and nodes as child processes, connected by
 //! QUIC on loopback.
 //!
+//! On the CPU, each process is one node, and only proves. On GPUs, one process has a node for each, and
+//! also generates. It is started again if it ends, because only a new process can use a GPU that has failed.
+//!
 //! Each child's standard input is a pipe from this process. The child exits when the pipe closes,
 //! however this process ends. If the model has a cache of matrix products, it is a socket instead,
 //! on which the child uses that cache.
 
-use crate::{Admissions, Coordinator, Handle, JobResult, LocalConfig, Progress, SuiteChecker};
-use obelysk_model::infer::products::ProductCache;
+mod process;
+
+use crate::core::DEFAULT_PRIORITY;
+use crate::{
+    Admissions, Coordinator, CoordinatorError, Handle, JobResult, LocalConfig, SuiteChecker,
+};
+use obelysk_net::submit::SubmitError;
 use obelysk_node::group_job::GroupJobSpec;
 use obelysk_node::job_bytes::JobSpec;
-use obelysk_node::{ModelFolder, Token, usage};
+use obelysk_node::service::Dialer;
+use obelysk_node::watch::WatchExt as _;
+use obelysk_node::{ModelFolder, usage};
 use obelysk_protocol::wire::Event;
 use obelysk_runtime::cluster::blocking::Runtime;
 use obelysk_runtime::error::{ClusterError, Error, RequestError};
 use obelysk_runtime::host::Host;
 use obelysk_runtime::models::home::HomeFolder;
-use std::cell::RefCell;
-use std::io;
-use std::net::Shutdown;
-use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
+use obelysk_runtime::proving::nodes::Nodes;
+#[doc(hidden)]
+pub use process::GpuOptions;
+use process::{Launcher, NodeKind, NodeProcess, ProductServer};
 use std::path::Path;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::process::{Child, Command};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 
-/// Time allowed for nodes to join. Starting and connecting normally takes far less.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time allowed for nodes to join. It covers testing and measuring eight GPUs on a busy machine.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
+/// Interval for checking that the processes are still running while they join.
+const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time allowed for nodes to exit after the job.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Lease duration. On a small machine, a segment of a long text takes minutes and reports no
@@ -35,8 +46,8 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 const LEASE_MS: u64 = 30 * 60 * 1000;
 /// Pause before a retry. It is short, because local nodes recover immediately or not at all.
 const RETRY_PAUSE_MS: u64 = 50;
-/// Interval for checking that the node processes are still running while no events arrive.
-const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which a disconnected node keeps its work. On loopback, it has ended unless it is back at once.
+const AWAY_GRACE_MS: u64 = 2000;
 
 /// Environment variable with a node's join token.
 pub const TOKEN_VARIABLE: &str = "OBELYSK_TOKEN";
@@ -51,45 +62,29 @@ fn failure(cause: impl std::fmt::Display) -> Error {
     ClusterError::LocalNodes(cause.to_string()).into()
 }
 
-/// An in-process coordinator and the node processes that have joined it.
+fn job_failure(reason: String) -> Error {
+    ClusterError::Submit(SubmitError::Job(reason)).into()
+}
+
+/// An in-process coordinator and the node processes that have joined it. Dropping it stops both, and
+/// must not happen in an async task.
 pub struct LocalCluster {
-    runtime: Runtime,
-    handle: Handle,
-    children: RefCell<Vec<Child>>,
+    /// It is `None` only while the cluster stops.
+    handle: Option<Handle>,
+    /// The ids of the processes that were started first.
+    process_ids: Vec<u32>,
+    /// The task that owns each process.
+    supervisors: JoinSet<()>,
+    /// Each of those tasks holds a sender, so the channel closes when no node remains.
+    has_nodes: watch::Receiver<()>,
+    is_stopping: watch::Sender<bool>,
     product_servers: Vec<ProductServer>,
-}
-
-/// A thread that serves the cache of products to one child. Dropping it ends both.
-struct ProductServer(Arc<UnixStream>);
-
-impl ProductServer {
-    /// Starts the thread, and makes its socket the standard input of `command`.
-    fn start(cache: Arc<ProductCache>, command: &mut Command) -> io::Result<Self> {
-        let (ours, theirs) = UnixStream::pair()?;
-        let server = Self(Arc::new(ours));
-        let own = Self(server.0.clone());
-        std::thread::Builder::new().spawn(move || {
-            if let Err(error) = cache.serve(&own.0) {
-                tracing::debug!(%error, "a local node stopped using the cached products");
-            }
-            drop(own);
-        })?;
-        command
-            .stdin(OwnedFd::from(theirs))
-            .env(PRODUCTS_VARIABLE, "1");
-        Ok(server)
-    }
-}
-
-impl Drop for ProductServer {
-    fn drop(&mut self) {
-        let _ = self.0.shutdown(Shutdown::Both);
-    }
+    runtime: Runtime,
 }
 
 impl LocalCluster {
-    /// Starts `nodes` processes of `program` for one model, and waits until they have joined. With
-    /// `low_priority`, they run at a lower CPU priority.
+    /// Starts `nodes` processes of `program` that prove one model on the CPU, and waits until they have
+    /// joined. With `low_priority`, they run at a lower CPU priority.
     pub fn start(
         host: &dyn Host,
         program: &Path,
@@ -98,246 +93,210 @@ impl LocalCluster {
         nodes: u32,
         low_priority: bool,
     ) -> Result<Self, Error> {
-        let mut config = LocalConfig {
-            nodes,
-            ..LocalConfig::default()
+        let kind = |number| NodeKind::Cpu {
+            number,
+            count: nodes,
+            low_priority,
         };
-        config.coordinator.lease_ms = LEASE_MS;
-        config.coordinator.retry_pause_ms = RETRY_PAUSE_MS;
-        let runtime = Runtime::new()?;
-        let checker = SuiteChecker::new([model.registered.clone()]);
-        let admissions = Arc::new(Admissions::in_memory().map_err(failure)?);
-        let handle = runtime.block_on(Coordinator::start(
-            config.coordinator.clone(),
-            admissions,
-            Arc::new(checker),
-            None,
-        ));
-        let mut cluster = Self {
-            runtime,
-            handle: handle.map_err(failure)?,
-            children: RefCell::default(),
-            product_servers: Vec::new(),
-        };
-        let spinner = host.spinner("starting nodes");
-        spinner.set_message(&format!("starting {nodes} nodes"));
-        let joined = cluster.spawn_nodes(program, home, model, &config, low_priority);
-        spinner.finish();
-        match joined {
-            Ok(()) => Ok(cluster),
-            Err(error) => {
-                cluster.stop();
-                Err(error)
-            }
-        }
+        let kinds = (1..=nodes).map(kind).collect();
+        Self::start_processes(host, program, home, std::slice::from_ref(model), kinds)
     }
 
-    fn spawn_nodes(
-        &mut self,
+    /// Starts a node on each GPU, and waits until all have joined. They generate for the holder of
+    /// [`Self::dialer`], and prove.
+    #[doc(hidden)]
+    pub fn start_on_gpus(
+        host: &dyn Host,
         program: &Path,
         home: &HomeFolder,
-        model: &ModelFolder,
-        config: &LocalConfig,
-        low_priority: bool,
-    ) -> Result<(), Error> {
-        // A child belongs to the runtime it was started in.
-        let _runtime_guard = self.runtime.enter();
-        let token = self
-            .handle
-            .invite(JOIN_TIMEOUT * 2, config.nodes)
-            .map_err(failure)?;
-        for node_number in 1..=config.nodes {
-            let mut command = node_command(
-                program,
-                home,
-                model,
-                &token,
-                config,
-                low_priority,
-                node_number,
-            );
-            let cannot_start = |error: io::Error| {
-                failure(format!(
-                    "cannot start a node process: {error}; check the process limits and {}",
-                    program.display()
-                ))
-            };
-            let server = (model.products()).map(|cache| ProductServer::start(cache, &mut command));
-            self.product_servers
-                .extend(server.transpose().map_err(cannot_start)?);
-            self.children
-                .get_mut()
-                .push(command.spawn().map_err(cannot_start)?);
-        }
-        self.runtime
-            .block_on(wait_until_joined(&self.handle, self.children.get_mut()))
+        models: &[ModelFolder],
+        options: GpuOptions,
+    ) -> Result<Self, Error> {
+        let kinds = vec![NodeKind::Gpus(options)];
+        let cluster = Self::start_processes(host, program, home, models, kinds)?;
+        cluster.handle().generate_with_hidden_weights();
+        Ok(cluster)
     }
 
-    /// Proves one input.
-    pub fn prove(&self, host: &dyn Host, spec: &JobSpec) -> Result<JobResult, Error> {
-        self.prove_job(host, &spec.clone().into())
-    }
-
-    /// Like [`Self::prove`], also for a link of a continued proof.
-    #[doc(hidden)]
-    pub fn prove_job(&self, host: &dyn Host, job: &GroupJobSpec) -> Result<JobResult, Error> {
-        let mut watcher = None;
-        self.prove_job_with_progress(job, |segments, progress| {
-            let text = match &progress.node {
-                Some(node) if !progress.text.is_empty() => format!("{node} {}", progress.text),
-                _ => progress.text.clone(),
-            };
-            let watcher = watcher.get_or_insert_with(|| host.watch_job(segments));
-            watcher(&Event {
-                job: [0; 32],
-                phase: progress.phase.to_owned(),
-                done: progress.done,
-                total: progress.total,
-                node: 0,
-                text,
-            });
-        })
-    }
-
-    /// Proves one input, and calls `on_progress` with the number of segments for every progress
-    /// event.
-    pub fn prove_with_progress(
-        &self,
-        spec: &JobSpec,
-        on_progress: impl FnMut(usize, &Progress),
-    ) -> Result<JobResult, Error> {
-        self.prove_job_with_progress(&spec.clone().into(), on_progress)
-    }
-
-    /// Like [`Self::prove_with_progress`], also for a link of a continued proof.
-    #[doc(hidden)]
-    pub fn prove_job_with_progress(
-        &self,
-        spec: &GroupJobSpec,
-        mut on_progress: impl FnMut(usize, &Progress),
-    ) -> Result<JobResult, Error> {
-        let Self {
+    fn start_processes(
+        host: &dyn Host,
+        program: &Path,
+        home: &HomeFolder,
+        models: &[ModelFolder],
+        kinds: Vec<NodeKind>,
+    ) -> Result<Self, Error> {
+        let mut config = LocalConfig::default().coordinator;
+        config.lease_ms = LEASE_MS;
+        config.retry_pause_ms = RETRY_PAUSE_MS;
+        config.away_grace_ms = AWAY_GRACE_MS;
+        let runtime = Runtime::new()?;
+        let checker = SuiteChecker::new(models.iter().map(|model| model.registered.clone()));
+        let admissions = Arc::new(Admissions::in_memory().map_err(failure)?);
+        let started = Coordinator::start(config, admissions.clone(), Arc::new(checker), None);
+        let handle = runtime.block_on(started).map_err(failure)?;
+        let launcher = Launcher {
+            program: program.to_owned(),
+            home: home.root().to_owned(),
+            models: models.to_vec(),
+            admissions,
+            addresses: handle.addresses().to_vec(),
+        };
+        let (has_node, has_nodes) = watch::channel(());
+        let mut cluster = Self {
+            handle: Some(handle),
+            process_ids: Vec::new(),
+            supervisors: JoinSet::new(),
+            has_nodes,
+            is_stopping: watch::Sender::new(false),
+            product_servers: Vec::new(),
             runtime,
-            handle,
-            children,
-            ..
-        } = self;
-        runtime.block_on(async {
-            let mut job = handle.submit(spec.encode(), spec.own.model).await.map_err(|refusal| RequestError::RefusedByNodes(refusal.to_string()))?;
-            let segments = job.segments() as usize;
-            loop {
-                tokio::select! {
-                    event = job.next() => match event {
-                        Some(event) => on_progress(segments, &event),
-                        None => return job.result().await.map_err(failure),
-                    },
-                    // The coordinator would wait for new nodes, but none will be started.
-                    () = tokio::time::sleep(LIVENESS_INTERVAL) => if children.borrow_mut().iter_mut().all(|child| !matches!(child.try_wait(), Ok(None))) {
-                        return Err(failure("all node processes have ended; the machine may be short of memory"));
-                    },
-                }
+        };
+        let spinner = host.spinner("starting nodes");
+        let joined = cluster.runtime.block_on(async {
+            let launch = |kind| launcher.launch(kind, &mut cluster.product_servers);
+            let processes: Result<Vec<_>, _> = kinds.into_iter().map(launch).collect();
+            let mut processes = processes?;
+            if let Some(handle) = &cluster.handle {
+                wait_until_joined(handle, &mut processes).await?;
             }
-        })
+            for process in processes {
+                cluster.process_ids.extend(process.id());
+                let supervise =
+                    process.supervise(launcher.clone(), cluster.is_stopping.subscribe());
+                let has_node = has_node.clone();
+                cluster.supervisors.spawn(async move {
+                    supervise.await;
+                    drop(has_node);
+                });
+            }
+            Ok(())
+        });
+        spinner.finish();
+        joined.map(|()| cluster)
     }
 
-    /// Returns the memory to which the links of a model's continued proofs are cut.
+    fn handle(&self) -> &Handle {
+        self.handle.as_ref().expect("the cluster is not stopping")
+    }
+
+    /// Returns a dialer with which this process generates and scores. Its texts count as those of the
+    /// jobs, so a proof can start from their hidden states.
     #[doc(hidden)]
-    pub fn link_memory(&self, model: [u8; 32]) -> Result<u64, Error> {
-        (self.runtime.block_on(self.handle.link_memory(model))).map_err(failure)
+    pub fn dialer(&self) -> Result<Dialer, Error> {
+        let handle = self.handle();
+        let admin = handle.admissions().own_admin(handle.addresses().to_vec());
+        let admin = admin.map_err(failure)?;
+        let addresses = admin.coordinator_addresses().map_err(failure)?;
+        Ok(Dialer::new(addresses, Some(admin.client_identity())))
+    }
+
+    /// Completes when all node processes have ended, and none will be started.
+    #[doc(hidden)]
+    pub async fn ended(&self) {
+        let _ = self.has_nodes.clone().wait_until(|()| false).await;
+    }
+
+    /// Proves one input. The coordinator has verified the result.
+    pub fn prove(&self, host: &dyn Host, spec: &JobSpec) -> Result<JobResult, Error> {
+        self.run_job(host, &spec.clone().into(), DEFAULT_PRIORITY)
+    }
+
+    fn run_job(
+        &self,
+        host: &dyn Host,
+        spec: &GroupJobSpec,
+        priority: u8,
+    ) -> Result<JobResult, Error> {
+        self.runtime.block_on(async {
+            let submitted = (self.handle()).submit_at(spec.encode(), spec.own.model, priority);
+            let mut job = (submitted.await)
+                .map_err(|refusal| RequestError::RefusedByNodes(refusal.to_string()))?;
+            let mut watcher = host.watch_job(job.segments() as usize);
+            loop {
+                let progress = tokio::select! {
+                    progress = job.next() => progress,
+                    // The coordinator would wait for new nodes, but none will be started.
+                    () = self.ended() => {
+                        let reason = "all node processes have ended; the machine may be short of memory";
+                        return Err(job_failure(reason.to_owned()));
+                    }
+                };
+                let Some(progress) = progress else { break };
+                watcher(&Event {
+                    job: job.id(),
+                    phase: progress.phase.to_owned(),
+                    done: progress.done,
+                    total: progress.total,
+                    node: 0,
+                    text: match progress.node {
+                        Some(node) if !progress.text.is_empty() => {
+                            format!("{node} {}", progress.text)
+                        }
+                        _ => progress.text,
+                    },
+                });
+            }
+            job.result().await.map_err(|error| match error {
+                CoordinatorError::Job(reason) => job_failure(reason),
+                error => failure(error),
+            })
+        })
     }
 
     /// Returns the CPU time used so far by the nodes that are still running.
     pub fn nodes_cpu_time(&self) -> Duration {
-        self.children
-            .borrow()
-            .iter()
-            .filter_map(Child::id)
-            .map(usage::cpu_time_of)
-            .sum()
+        let ids = self.process_ids.iter().copied();
+        ids.map(usage::cpu_time_of).sum()
+    }
+}
+
+impl Nodes for LocalCluster {
+    fn link_memory(&self, model: &ModelFolder) -> Result<u64, Error> {
+        (self.runtime.block_on(self.handle().link_memory(model.id))).map_err(failure)
     }
 
+    fn run(
+        &self,
+        host: &dyn Host,
+        _: &ModelFolder,
+        job: &GroupJobSpec,
+        priority: u8,
+    ) -> Result<JobResult, Error> {
+        self.run_job(host, job, priority)
+    }
+}
+
+impl Drop for LocalCluster {
     /// Shuts down the coordinator and waits for the nodes to exit.
-    pub fn stop(mut self) {
+    fn drop(&mut self) {
+        self.is_stopping.send_replace(true);
         self.runtime.block_on(async {
-            self.handle.shutdown().await;
-            self.product_servers.clear();
-            for child in self.children.get_mut() {
-                // A child that outlives the timeout is killed on drop.
-                let _ = tokio::time::timeout(LEAVE_TIMEOUT, child.wait()).await;
+            if let Some(handle) = self.handle.take() {
+                handle.shutdown().await;
             }
+            self.product_servers.clear();
+            let all_ended = async { while self.supervisors.join_next().await.is_some() {} };
+            let _ = tokio::time::timeout(LEAVE_TIMEOUT, all_ended).await;
+            // This kills the processes that have outlived the timeout.
+            self.supervisors.shutdown().await;
         });
     }
 }
 
-fn node_command(
-    program: &Path,
-    home: &HomeFolder,
-    model: &ModelFolder,
-    token: &Token,
-    config: &LocalConfig,
-    low_priority: bool,
-    node_number: u32,
-) -> Command {
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let cores_per_node = u32::try_from(cores)
-        .unwrap_or(u32::MAX)
-        .div_ceil(config.nodes.max(1))
-        .max(1);
-    let threads = if config.threads_per_node == 0 {
-        cores_per_node
-    } else {
-        config.threads_per_node
-    };
-    let mut command = Command::new(program);
-    command.arg0("obelysk");
-    command
-        .arg("--home")
-        .arg(home.root())
-        .args(["node", "join", "--tied"]);
-    command.env_remove(UPSTREAM_KEY_VARIABLE);
-    // Pass the token in the environment, because arguments are visible to all users.
-    command.env(TOKEN_VARIABLE, token.to_line().as_str());
-    command.args([
-        "--name",
-        &format!("local-{node_number}"),
-        "--threads",
-        &threads.to_string(),
-    ]);
-    command.args(["--share-memory", &config.nodes.max(1).to_string()]);
-    command
-        .arg("--model")
-        .arg(&model.path)
-        .args(low_priority.then_some("--gentle"));
-    if std::env::var_os(LOG_VARIABLE).is_none() {
-        command.env(LOG_VARIABLE, "error");
-    }
-    command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .kill_on_drop(true);
-    command
-}
-
-async fn wait_until_joined(handle: &Handle, children: &mut [Child]) -> Result<(), Error> {
+async fn wait_until_joined(handle: &Handle, processes: &mut [NodeProcess]) -> Result<(), Error> {
     let started = Instant::now();
-    let pause = Duration::from_millis(50);
+    let nodes = processes.iter().map(NodeProcess::nodes).sum();
     loop {
-        if handle.wait_for_nodes(children.len(), pause).await.is_ok() {
-            return Ok(());
+        let joined = handle.wait_for_nodes(nodes, JOIN_POLL_INTERVAL).await;
+        if joined.is_ok() || started.elapsed() > JOIN_TIMEOUT {
+            return joined.map_err(failure);
         }
-        for (i, child) in children.iter_mut().enumerate() {
-            if let Some(status) = child.try_wait()? {
+        for (number, process) in (1..).zip(processes.iter_mut()) {
+            if let Some(status) = process.exit_status()? {
                 return Err(failure(format!(
-                    "node {} ended before it joined ({status}); its message is above",
-                    i + 1
+                    "node {number} ended before it joined ({status}); its message is above"
                 )));
             }
-        }
-        if started.elapsed() > JOIN_TIMEOUT {
-            return handle
-                .wait_for_nodes(children.len(), pause)
-                .await
-                .map_err(failure);
         }
     }
 }

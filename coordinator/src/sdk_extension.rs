@@ -2,16 +2,14 @@
 
 use crate::blobs::BucketLinks;
 use crate::local_cluster::LocalCluster;
-use obelysk_node::job_bytes::JobSpec;
-use obelysk_node::{ModelFolder, usage};
+use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_runtime::cluster::blocking::Runtime;
 use obelysk_runtime::extension::{Extension, LinkSigner};
 use obelysk_runtime::host::Host;
 use obelysk_runtime::models::home::HomeFolder;
-use obelysk_runtime::proving::chain_job::{ChainJob, ChainSummary};
-use obelysk_runtime::proving::prove::ProofWithCost;
+use obelysk_runtime::proving::nodes::Nodes;
 #[cfg(feature = "starknet")]
 use obelysk_runtime::register::CHAIN_RATE;
 use obelysk_sdk::error::RegistrationError;
@@ -51,53 +49,19 @@ impl SdkExtension {
         self.program = path.into();
         self
     }
-
-    /// Calls `prove` with new node processes, and adds this process's CPU time to the proof's.
-    fn on_nodes<T>(
-        &self,
-        host: &dyn Host,
-        home: &HomeFolder,
-        model: &ModelFolder,
-        nodes: u32,
-        prove: impl FnOnce(&LocalCluster) -> Result<(ProofWithCost, T), Error>,
-    ) -> Result<(ProofWithCost, T), Error> {
-        obelysk_runtime::proving::caches::before_proof(host, model);
-        let cpu_before = usage::cpu_time();
-        let cluster = LocalCluster::start(host, &self.program, home, model, nodes, false)?;
-        let result = prove(&cluster);
-        cluster.stop();
-        let (mut proved, rest) = result?;
-        proved.core_seconds += (usage::cpu_time() - cpu_before).as_secs_f64();
-        Ok((proved, rest))
-    }
 }
 
 impl Extension for SdkExtension {
-    fn prove_on_nodes(
+    fn start_nodes(
         &self,
         host: &dyn Host,
         home: &HomeFolder,
         model: &ModelFolder,
-        spec: &JobSpec,
-        nodes: u32,
-    ) -> Result<ProofWithCost, Error> {
-        // The coordinator runs in this process, and verifies the proof.
-        let prove = |cluster: &LocalCluster| Ok((cluster.prove(host, spec)?.into(), ()));
-        Ok(self.on_nodes(host, home, model, nodes, prove)?.0)
-    }
-
-    fn prove_chain_on_nodes(
-        &self,
-        host: &dyn Host,
-        home: &HomeFolder,
-        model: &ModelFolder,
-        chain: &ChainJob,
-        nodes: u32,
-    ) -> Result<(ProofWithCost, ChainSummary), Error> {
-        self.on_nodes(host, home, model, nodes, |cluster| {
-            let memory_bytes = cluster.link_memory(model.id)?;
-            chain.prove_on_nodes(model, memory_bytes, |link| cluster.prove_job(host, link))
-        })
+        count: u32,
+    ) -> Result<Box<dyn Nodes>, Error> {
+        obelysk_runtime::proving::caches::before_proof(host, model);
+        let cluster = LocalCluster::start(host, &self.program, home, model, count, false)?;
+        Ok(Box::new(cluster))
     }
 
     #[cfg(feature = "starknet")]

@@ -181,9 +181,7 @@ fn write_joining_seeds() {
         .admit_node(
             1_800_000_000,
             token,
-            key.id(),
-            "rack-3",
-            1_800_000_001,
+            obelysk_coordinator::identity::Applicant::new(key.id(), "rack-3", 1_800_000_001),
             lifetime_s,
         )
         .expect("admitted");

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 
-use obelysk_net::identity::{IdentityError, NodeKey, Token};
+use obelysk_net::identity::{IdentityError, MachineSecret, NodeKey, Token};
 use serde::Deserialize;
 
 use crate::device::DeviceChoice;
@@ -14,6 +14,10 @@ use crate::resources::UNLIMITED;
 
 #[doc(hidden)]
 pub use crate::compat::config::NodeConfig;
+
+/// The device that stands for the machine's usable GPUs, or its CPU if there are none.
+#[doc(hidden)]
+pub const AUTO_DEVICE: &str = "auto";
 
 /// Settings of a node process.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -37,8 +41,8 @@ pub struct NodeSettings {
     /// Number of CPU threads to use; 0 means all cores of this machine.
     #[serde(default)]
     pub threads: u32,
-    /// The compute device: `cpu`, or GPUs (`cuda:0`, `cuda:0,1`, `cuda:all`). Work that fails on a
-    /// GPU falls back to the CPU.
+    /// The compute device: `auto`, `cpu`, or GPUs (`cuda`, `cuda:0`, `cuda:0,1`). Work that fails on
+    /// a GPU falls back to the CPU.
     #[serde(default = "default_device")]
     pub device: String,
     /// Whether work that fails on the GPU is reported as failed instead of falling back to the CPU.
@@ -98,6 +102,11 @@ pub struct NodeSettings {
     /// set in the file.
     #[serde(skip, default = "alone")]
     pub sharers: u32,
+    /// The secret with which the nodes of this machine share one use of a token. It cannot be set in
+    /// the file.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub machine: Option<MachineSecret>,
 }
 
 /// The default of `sharers`: a node has the machine to itself.
@@ -110,7 +119,7 @@ fn default_name() -> String {
 }
 
 fn default_device() -> String {
-    "cpu".to_owned()
+    AUTO_DEVICE.to_owned()
 }
 
 const fn default_split() -> NonZeroU32 {
@@ -178,6 +187,7 @@ impl NodeSettings {
             preempt_notice_url: String::new(),
             preempt_grace_s: default_preempt_grace_s(),
             sharers: alone(),
+            machine: None,
         }
     }
 
@@ -252,23 +262,26 @@ impl NodeSettings {
         }
     }
 
-    /// Parses the `device` setting.
+    /// Parses the `device` setting. `None` stands for the usable GPUs, or the CPU if there are none.
     ///
     /// # Errors
     /// [`NodeError::Config`] if it is not a valid device, or if `gpu_only` is set without a GPU.
-    pub fn device(&self) -> Result<DeviceChoice, NodeError> {
+    pub fn device(&self) -> Result<Option<DeviceChoice>, NodeError> {
+        if self.device == AUTO_DEVICE {
+            return Ok(self.gpu_only.then_some(DeviceChoice::AllCards));
+        }
         let device = self.device.parse().map_err(|cause| NodeError::Config {
             field: "device",
             cause,
         })?;
         if self.gpu_only && device == DeviceChoice::Cpu {
-            let cause = "needs a GPU: set `device` to `cuda:0`, or remove `gpu_only`".to_owned();
+            let cause = "needs a GPU: set `device` to `cuda`, or remove `gpu_only`".to_owned();
             return Err(NodeError::Config {
                 field: "gpu_only",
                 cause,
             });
         }
-        Ok(device)
+        Ok(Some(device))
     }
 
     /// Returns the address on which metrics are served, if any.
@@ -301,11 +314,12 @@ impl NodeSettings {
 
     /// Returns the key with which this node asks to be admitted.
     pub(crate) fn new_key(&self, token: &Token) -> Result<NodeKey, IdentityError> {
-        if self.identity_from_token {
-            NodeKey::from_token(token, &self.name)
+        let key = if self.identity_from_token {
+            NodeKey::from_token(token, &self.name)?
         } else {
-            NodeKey::generate()
-        }
+            NodeKey::generate()?
+        };
+        Ok(key.of_machine(self.machine.clone()))
     }
 
     /// Checks the constraints that the field types do not enforce.

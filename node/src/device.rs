@@ -409,9 +409,9 @@ pub(crate) mod tests {
         assert_eq!("cuda:3".parse(), Ok(DeviceChoice::Cuda(vec![3])));
         assert_eq!("cuda:2,0".parse(), Ok(DeviceChoice::Cuda(vec![2, 0])));
         assert_eq!("cuda:all".parse(), Ok(DeviceChoice::AllCards));
+        assert_eq!("cuda".parse(), Ok(DeviceChoice::AllCards));
         for invalid in [
             "",
-            "cuda",
             "cuda:",
             "cuda:x",
             "cuda:-1",

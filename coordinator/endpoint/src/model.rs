@@ -12,7 +12,6 @@ use obelysk_model::chat::ChatTemplate;
 use obelysk_model::embedding::embedding;
 use obelysk_model::import::{ImportError, SentenceSettings, TextTokenizer};
 use obelysk_model::infer::InferError;
-use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_protocol::circuit::decoding::DecodingError;
 use obelysk_protocol::circuit::lists::{
     MAX_MASKED_LOGITS, check_logprobs, check_model, supports_decoding,
@@ -60,12 +59,11 @@ pub struct Model {
 }
 
 /// The backends that can generate for a model. The first available one is used: `upstream`, then
-/// `cluster` if it serves the model, then the accelerator of `offload`, then the CPU.
+/// a cluster that serves the model, then the CPU.
 #[derive(Default)]
 pub(crate) struct Placement<'a> {
     pub upstream: Option<Upstream>,
-    pub cluster: Option<&'a ClusterGeneration>,
-    pub offload: Option<Offload<'static>>,
+    pub clusters: &'a [ClusterGeneration],
     /// The size of the prefix cache in this process. 0 also turns off that of a cluster.
     pub prefix_cache_bytes: usize,
 }
@@ -87,16 +85,14 @@ impl Model {
         placement: Placement<'_>,
     ) -> Self {
         let id = served.registered.id();
-        let cluster = placement
-            .cluster
-            .and_then(|cluster| cluster.completer(id, &served.ends, max_running));
+        let cluster = (placement.clusters.iter())
+            .find_map(|cluster| cluster.completer(id, &served.ends, max_running));
         let location = match (placement.upstream, cluster) {
             (Some(upstream), cluster) => Some(Location::Upstream { upstream, cluster }),
             (None, Some(cluster)) => Some(Location::Cluster(cluster)),
             (None, None) => served.registered.descriptor.generates().then(|| {
                 Location::thread(LocalGeneration {
                     weights: served.weights.clone(),
-                    offload: placement.offload,
                     end_tokens: served.ends.clone(),
                     max_running,
                     prefix_cache_bytes: placement.prefix_cache_bytes,

@@ -25,7 +25,6 @@ use hyper_util::rt::TokioIo;
 use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
 use obelysk_gates::compressed::KeyList;
-use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_net::http::{self, BoundedListener};
 use obelysk_net::identity::{FolderLock, unix_now};
 use obelysk_net::service::Dialer;
@@ -59,12 +58,10 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(30);
 #[derive(Default)]
 #[non_exhaustive]
 pub struct EndpointOptions {
-    /// The cluster that generates for some of the models.
-    pub cluster: Option<ClusterGeneration>,
+    /// The clusters that generate for some of the models. This machine's GPUs are one.
+    pub clusters: Vec<ClusterGeneration>,
     /// The sampling policy for models with hidden weights.
     pub hidden_sampling: HiddenSampling,
-    /// The accelerators of the models that do not generate on the CPU, by model name.
-    pub accelerators: BTreeMap<String, Offload<'static>>,
     /// Whether invalid and unsupported parameters are refused, instead of listed as ignored.
     pub strict_parameters: bool,
     /// The conventions for chats.
@@ -161,7 +158,7 @@ impl Endpoint {
             config,
             models,
             EndpointOptions {
-                cluster,
+                clusters: Vec::from_iter(cluster),
                 ..EndpointOptions::default()
             },
             folder,
@@ -182,9 +179,8 @@ impl Endpoint {
         prover: Box<dyn Prover>,
     ) -> Result<Self, EndpointError> {
         let EndpointOptions {
-            cluster,
+            clusters,
             hidden_sampling,
-            accelerators,
             strict_parameters,
             dialect,
             data_key,
@@ -308,8 +304,7 @@ impl Endpoint {
         let start = |(served, limit): (ServedModel, TokenLimit)| {
             let placement = Placement {
                 upstream: upstreams.get(&served.name).cloned(),
-                cluster: cluster.as_ref(),
-                offload: accelerators.get(&served.name).cloned(),
+                clusters: &clusters,
                 prefix_cache_bytes,
             };
             Arc::new(Model::start_with(

@@ -15,8 +15,8 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::authority::ADMIN_CERT_LIFETIME_S;
 use super::{
-    AdmissionError, Authority, ClientRecord, Document, Member, MemoryStorage, Registry, Storage,
-    TokenRecord,
+    AdmissionError, Applicant, Authority, ClientRecord, Document, Member, MemoryStorage, Registry,
+    Storage, TokenRecord,
 };
 
 /// Lifetime of a node's certificate: a stolen certificate is usable for at most a day.
@@ -251,15 +251,12 @@ impl Admissions {
         let certificate = self
             .authority
             .certify_node(&request.csr, now, self.cert_lifetime)?;
+        let applicant = Applicant {
+            machine: Authority::machine_of(&request.csr).unwrap_or(node),
+            ..Applicant::new(node, &request.name, request.unix_s)
+        };
         self.update_registry(|registry| {
-            registry.admit_node(
-                now,
-                token,
-                node,
-                &request.name,
-                request.unix_s,
-                self.cert_lifetime_s(),
-            )
+            registry.admit_node(now, token, applicant, self.cert_lifetime_s())
         })?;
         tracing::info!(%node, name = request.name, %token, "admitted");
         Ok((node, certificate))
@@ -278,14 +275,8 @@ impl Admissions {
         let token = self.authenticate_token(request, statement)?;
         // Try the admission on a copy that is then discarded, with a placeholder node id.
         let mut copy = self.lock().clone();
-        copy.admit_node(
-            unix_now(),
-            token,
-            Id([0; 32]),
-            &request.name,
-            request.unix_s,
-            self.cert_lifetime_s(),
-        )
+        let applicant = Applicant::new(Id([0; 32]), &request.name, request.unix_s);
+        copy.admit_node(unix_now(), token, applicant, self.cert_lifetime_s())
     }
 
     /// Verifies the request's signature and returns the id of the token that made it.
@@ -350,7 +341,21 @@ impl Admissions {
     /// # Errors
     /// [`AdmissionError`]: the certificate cannot be issued, or the state cannot be persisted.
     pub fn new_admin(&self, addresses: Vec<String>) -> Result<Credential, AdmissionError> {
-        let admin = self.authority.certify_admin(addresses)?;
+        self.add_admin(self.authority.certify_admin(addresses)?)
+    }
+
+    /// Like [`Self::new_admin`], for a cluster that lives in the process that uses the credential. It
+    /// does not expire while that runs.
+    ///
+    /// # Errors
+    /// As [`Self::new_admin`].
+    #[doc(hidden)]
+    pub fn own_admin(&self, addresses: Vec<String>) -> Result<Credential, AdmissionError> {
+        let lifetime_s = 20 * ADMIN_CERT_LIFETIME_S;
+        self.add_admin(self.authority.certify_admin_for(addresses, lifetime_s)?)
+    }
+
+    fn add_admin(&self, admin: Credential) -> Result<Credential, AdmissionError> {
         self.update_registry(|registry| {
             registry.add_admin(admin.id());
             Ok(())

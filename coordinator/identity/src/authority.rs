@@ -259,6 +259,18 @@ impl Authority {
         Ok((id, parsed.public_key))
     }
 
+    /// Returns the id of the machine whose secret is in a certificate request, if one is.
+    pub(crate) fn machine_of(csr: &[u8]) -> Option<Id<32>> {
+        let parsed = CertificateSigningRequestParams::from_der(&csr.into()).ok()?;
+        let subject = parsed.params.distinguished_name;
+        match subject.get(&DnType::OrganizationalUnitName)? {
+            rcgen::DnValue::Utf8String(digits) => {
+                Some(obelysk_net::identity::MachineSecret::from_hex(digits.as_bytes())?.id())
+            }
+            _ => None,
+        }
+    }
+
     /// Issues a TLS client certificate for the key in `csr`, valid for `lifetime` from `now`.
     ///
     /// # Errors
@@ -286,13 +298,21 @@ impl Authority {
     /// # Errors
     /// [`AdmissionError::Authority`].
     pub fn certify_admin(&self, addresses: Vec<String>) -> Result<Credential, AdmissionError> {
+        self.certify_admin_for(addresses, ADMIN_CERT_LIFETIME_S)
+    }
+
+    pub(crate) fn certify_admin_for(
+        &self,
+        addresses: Vec<String>,
+        lifetime_s: u64,
+    ) -> Result<Credential, AdmissionError> {
         let key = NodeKey::generate().map_err(authority_error)?;
         let now = unix_now();
         let request = key.signing_request().map_err(authority_error)?;
         let (_, public_key) = Self::parse_csr(&request)?;
         let mut params = CertificateParams::default();
         params.distinguished_name = subject("administrator");
-        let validity = now.saturating_sub(BACKDATED_S)..now + ADMIN_CERT_LIFETIME_S;
+        let validity = now.saturating_sub(BACKDATED_S)..now + lifetime_s;
         let certificate = self.sign(
             params,
             &public_key,
@@ -307,7 +327,7 @@ impl Authority {
             certificate: certificate.to_vec(),
             authority: self.certificate.to_vec(),
             issued_unix_s: now,
-            expires_unix_s: now + ADMIN_CERT_LIFETIME_S,
+            expires_unix_s: now + lifetime_s,
         })
     }
 

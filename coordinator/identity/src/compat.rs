@@ -77,7 +77,8 @@ impl crate::Registry {
         name: &str,
         lifetime_s: u64,
     ) -> Result<(), crate::AdmissionError> {
-        Self::admit_node(self, now, token, node, name, peer_clock, lifetime_s)
+        let applicant = crate::Applicant::new(node, name, peer_clock);
+        Self::admit_node(self, now, token, applicant, lifetime_s)
     }
 
     #[doc(hidden)]

@@ -16,6 +16,8 @@ pub const MAX_SKEW_S: u64 = 300;
 const MAX_TOKENS: usize = 1024;
 /// Maximum number of stored members, equal to the scheduler's limit.
 const MAX_MEMBERS: usize = 10_000;
+/// Maximum number of nodes for each use of a token. It exceeds the GPUs of any machine.
+const MAX_NODES_PER_USE: usize = 64;
 /// Maximum number of stored clients, enough for all people and services that submit jobs.
 const MAX_CLIENTS: usize = 1024;
 /// Expired entries are retained for a week, so that a late request gets a specific error.
@@ -56,7 +58,7 @@ pub enum AdmissionError {
     /// The token has no uses left.
     #[error(
         "this token has been used {0} times, which is its limit; make a new one with `obelysk \
-         cluster token create`, with one use for each GPU; a machine whose disk gets erased needs \
+         cluster token create`; a machine whose disk gets erased needs \
          `node join --identity-from-token`"
     )]
     TokenSpent(u32),
@@ -174,8 +176,8 @@ pub struct TokenRecord {
     pub expires_unix_s: u64,
     /// Number of machines that the token may admit, or [`UNLIMITED_USES`].
     pub uses: u32,
-    /// Machines that the token has admitted, so that a machine whose response was lost can retry.
-    /// A token with unlimited uses records none.
+    /// Machines that the token has admitted, so that their other nodes can join, and a node whose
+    /// response was lost can retry. A token with unlimited uses records none.
     pub used_by: Vec<NodeKeyId>,
     /// Whether the token was revoked.
     pub revoked: bool,
@@ -234,6 +236,32 @@ impl Member {
     fn could_return(&self, tokens: &BTreeMap<TokenId, TokenRecord>, now: u64) -> bool {
         let is_valid = |token: &TokenRecord| !token.revoked && now < token.expires_unix_s;
         self.evicted.is_some() && tokens.get(&self.token).is_some_and(is_valid)
+    }
+}
+
+/// A node that asks to be admitted.
+#[derive(Debug, Clone, Copy)]
+pub struct Applicant<'a> {
+    /// BLAKE3 of its public key.
+    pub node: NodeKeyId,
+    /// The id of its machine, which takes a use of the token.
+    pub machine: Id<32>,
+    /// Display name.
+    pub name: &'a str,
+    /// The time that it reported, in Unix seconds.
+    pub unix_s: u64,
+}
+
+impl<'a> Applicant<'a> {
+    /// Describes a node that is a machine by itself.
+    #[must_use]
+    pub const fn new(node: NodeKeyId, name: &'a str, unix_s: u64) -> Self {
+        Self {
+            node,
+            machine: node,
+            name,
+            unix_s,
+        }
     }
 }
 
@@ -428,9 +456,21 @@ impl Registry {
             .ok_or(AdmissionError::UnknownToken)
     }
 
-    /// Admits a machine with a token whose signature has been verified, and spends one use of the
-    /// token. Admitting the same machine again spends no further use. `peer_clock` is the time that
-    /// the machine reported.
+    /// Returns whether a token has paid for this node already, as a part of its machine.
+    fn has_paid_for(&self, token: &TokenRecord, applicant: Applicant<'_>) -> bool {
+        let admitted = || self.members.values().filter(|it| it.token == token.id);
+        // Members do not record their machines. So after an eviction, any new key may be that node's.
+        let has_room = || {
+            admitted().count() < MAX_NODES_PER_USE * token.used_by.len()
+                && admitted().all(|member| member.evicted.is_none())
+        };
+        token.used_by.contains(&applicant.node)
+            || admitted().any(|member| member.id == applicant.node)
+            || (token.used_by.contains(&applicant.machine) && has_room())
+    }
+
+    /// Admits a node with a token whose signature has been verified. The first node of a machine
+    /// spends one use of the token, and admitting a node again spends none.
     ///
     /// # Errors
     /// [`AdmissionError`]: the token is not valid, the clock skew is too large, the machine was evicted, or the cluster is full.
@@ -438,11 +478,11 @@ impl Registry {
         &mut self,
         now: u64,
         token: TokenId,
-        node: NodeKeyId,
-        name: &str,
-        peer_clock: u64,
+        applicant: Applicant<'_>,
         lifetime_s: u64,
     ) -> Result<(), AdmissionError> {
+        let Applicant { node, name, .. } = applicant;
+        let peer_clock = applicant.unix_s;
         self.prune(now);
         if self.members.len() >= MAX_MEMBERS {
             // An autoscaler leaves many departed machines behind. Once their certificates have
@@ -453,6 +493,8 @@ impl Registry {
                     || member.could_return(&self.tokens, now)
             });
         }
+        let record = self.tokens.get(&token);
+        let already_used = record.is_some_and(|record| self.has_paid_for(record, applicant));
         let record = self
             .tokens
             .get_mut(&token)
@@ -472,7 +514,6 @@ impl Registry {
         if now >= record.expires_unix_s {
             return Err(AdmissionError::TokenExpired(now - record.expires_unix_s));
         }
-        let already_used = record.used_by.contains(&node);
         if !already_used && record.uses_left() == 0 {
             return Err(AdmissionError::TokenSpent(record.uses));
         }
@@ -490,7 +531,7 @@ impl Registry {
             // A leader of an earlier release may have recorded some.
             record.used_by.clear();
         } else if !already_used {
-            record.used_by.push(node);
+            record.used_by.push(applicant.machine);
         }
         let joined_unix_s = existing.map_or(now, |member| member.joined_unix_s);
         let name = name.to_owned();

@@ -22,7 +22,12 @@ fn registry_with_token(uses: u32) -> Registry {
 }
 
 fn admit(registry: &mut Registry, now: u64, node: u8) -> Result<(), AdmissionError> {
-    registry.admit_node(now, Id([1; 16]), Id([node; 32]), "n", now, LIFETIME_S)
+    registry.admit_node(
+        now,
+        Id([1; 16]),
+        Applicant::new(Id([node; 32]), "n", now),
+        LIFETIME_S,
+    )
 }
 
 #[test]
@@ -55,13 +60,43 @@ fn a_token_can_be_used_up_expire_or_be_revoked() {
     ));
 }
 
+#[test]
+fn one_use_admits_the_nodes_of_one_machine_until_one_is_evicted() {
+    let admit = |registry: &mut Registry, node: u8, machine: u8| {
+        let applicant = Applicant {
+            machine: Id([machine; 32]),
+            ..Applicant::new(Id([node; 32]), "n", NOW)
+        };
+        match registry.admit_node(NOW, Id([1; 16]), applicant, LIFETIME_S) {
+            Err(AdmissionError::TokenSpent(1)) => false,
+            outcome => outcome.map(|()| true).expect("no other refusal"),
+        }
+    };
+    let mut registry = registry_with_token(1);
+    assert!(admit(&mut registry, 1, 200) && admit(&mut registry, 2, 200));
+    assert!(!admit(&mut registry, 3, 201));
+
+    let mut after_eviction = registry.clone();
+    after_eviction.evict(Id([2; 32]), "faulty").expect("known");
+    assert!(!admit(&mut after_eviction, 3, 200));
+    assert!(admit(&mut after_eviction, 1, 200), "a lost response");
+
+    let admitted = (3..100).filter(|&node| admit(&mut registry, node, 200));
+    assert_eq!(admitted.count(), 62);
+}
+
 /// Returns the id of the machine with this number.
 fn machine(number: u64) -> Id<32> {
     Id(std::array::from_fn(|i| (number + 1).to_be_bytes()[i % 8]))
 }
 
 fn admit_machine(registry: &mut Registry, now: u64, number: u64) -> Result<(), AdmissionError> {
-    registry.admit_node(now, Id([1; 16]), machine(number), "n", now, LIFETIME_S)
+    registry.admit_node(
+        now,
+        Id([1; 16]),
+        Applicant::new(machine(number), "n", now),
+        LIFETIME_S,
+    )
 }
 
 /// Returns a registry whose token `[1; 16]` is valid for ten years.
@@ -193,9 +228,7 @@ fn clock_skew_is_accepted_up_to_the_limit() {
         let outcome = registry_with_token(1).admit_node(
             NOW,
             Id([1; 16]),
-            Id([1; 32]),
-            "n",
-            peer_clock,
+            Applicant::new(Id([1; 32]), "n", peer_clock),
             LIFETIME_S,
         );
         assert_eq!(outcome.is_ok(), accepted, "{peer_clock}");
@@ -243,7 +276,12 @@ fn an_eviction_is_retained_while_the_certificate_could_be_valid() {
         Err(AdmissionError::Evicted { .. })
     ));
     registry
-        .admit_node(later, Id([2; 16]), Id([2; 32]), "n", later, LIFETIME_S)
+        .admit_node(
+            later,
+            Id([2; 16]),
+            Applicant::new(Id([2; 32]), "n", later),
+            LIFETIME_S,
+        )
         .expect("the node is admitted");
     registry
         .add_token(later, Id([3; 16]), [9; 32], 60, 1)

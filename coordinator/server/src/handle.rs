@@ -123,6 +123,13 @@ impl Handle {
         let _ = self.shared.tasks.registrar.set(registrar);
     }
 
+    /// Lets models with hidden weights generate on the nodes. Call it only if this process has started
+    /// all nodes and is their only client, because generating takes no permit.
+    #[doc(hidden)]
+    pub fn generate_with_hidden_weights(&self) {
+        (self.shared.generates_hidden).store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// Limits the size of the proofs that this coordinator retains while it is the leader.
     #[doc(hidden)]
     pub fn set_max_retained_bytes(&self, bytes: u64) {

@@ -89,6 +89,8 @@ pub(crate) struct Shared {
     pub(super) team_model_turn: tokio::sync::Mutex<()>,
     pub(super) team_uploads: crate::team_uploads::TeamUploads,
     pub(super) generation: Generation,
+    /// Whether models with hidden weights may generate on the nodes.
+    pub(super) generates_hidden: std::sync::atomic::AtomicBool,
     /// Set at the end of a shutdown.
     pub(super) has_stopped: watch::Sender<bool>,
 }

@@ -184,6 +184,7 @@ impl Coordinator {
             team_model_turn: tokio::sync::Mutex::default(),
             team_uploads: crate::team_uploads::TeamUploads::default(),
             generation,
+            generates_hidden: false.into(),
             has_stopped: watch::Sender::new(false),
         });
         sampler::spawn(&shared, move || own_certificate.expires_unix_s());

@@ -108,7 +108,7 @@ impl NodeConfig {
     }
 
     pub fn device(&self) -> Result<DeviceChoice, NodeError> {
-        NodeSettings::from(self).device()
+        Ok(NodeSettings::from(self).device()?.unwrap_or_default())
     }
 
     pub fn metrics_listen(&self) -> Result<Option<SocketAddr>, NodeError> {

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use obelysk_cuda::ResidentModels;
-use obelysk_cuda::budget::offered_weight_bytes;
+use obelysk_cuda::budget::weight_limit;
 use obelysk_cuda::generation::{Generator, Parallelism};
 use obelysk_model::WeightSource;
 use obelysk_model::infer::InferError;
@@ -140,8 +140,8 @@ impl StageGpus {
     /// Returns generation's share of the GPUs, or `None` if there are none.
     pub(super) fn memory(&self) -> Option<GenerationMemory> {
         let limits = self.devices.gpus().iter().map(|gpu| gpu.info().budget);
-        let bytes = limits.reduce(usize::saturating_add)?;
-        let weight_bytes = offered_weight_bytes(&self.budgets);
+        let bytes = limits.clone().reduce(usize::saturating_add)?;
+        let weight_bytes = limits.map(weight_limit).fold(0, usize::saturating_add);
         Some(GenerationMemory::new(
             self.count(),
             bytes as u64,

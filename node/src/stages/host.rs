@@ -106,6 +106,14 @@ impl StageHost {
         Self { gpu_only, ..self }
     }
 
+    /// Lets generation take all the memory of the GPUs so far, because their nodes will get no jobs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_proving(mut self) -> Self {
+        self.members.reserve_nothing_for_proving();
+        self
+    }
+
     /// Returns a live view of each node's part of the host memory used by resident weights, for
     /// [`CacheLimits::with_resident`](crate::CacheLimits::with_resident).
     #[must_use]
@@ -139,7 +147,9 @@ impl StageHost {
     pub(super) fn offered_weight_bytes(&self, gpus: &StageGpus) -> u64 {
         let nodes = gpus.members.len().max(1);
         let limit = self.max_stage_bytes.saturating_mul(nodes) as u64;
-        self.resources.stage_weight_bytes(&gpus.budgets).min(limit)
+        let on_gpus = gpus.memory().map(|memory| memory.weight_bytes);
+        let on_cpu = || self.resources.stage_weight_bytes(&[]);
+        on_gpus.unwrap_or_else(on_cpu).min(limit)
     }
 
     /// Returns how generation must give up `gpus`, if it must. After a failure, it first tests them.

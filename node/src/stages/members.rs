@@ -27,6 +27,8 @@ pub(super) struct Member {
     engine: Arc<dyn ModelEngine>,
     /// The memory budget of each, with the part for proving.
     pub(super) gpu_budgets: Vec<usize>,
+    /// Whether generation leaves a part of that to proving.
+    proves: bool,
 }
 
 impl Member {
@@ -35,7 +37,12 @@ impl Member {
     pub(super) fn generation_gpus(&self) -> impl Iterator<Item = GenerationGpu> {
         self.engine.generation_gpus().into_iter().map(|gpu| {
             let engine = self.engine.clone();
-            let bytes = generation_limit(gpu.info().budget);
+            let budget = gpu.info().budget;
+            let bytes = if self.proves {
+                generation_limit(budget)
+            } else {
+                budget
+            };
             gpu.shared(bytes, move || engine.free_gpu_caches())
         })
     }
@@ -82,7 +89,15 @@ impl Members {
         self.members.push(Member {
             gpu_budgets: gpus.iter().map(|gpu| gpu.info().budget).collect(),
             engine,
+            proves: true,
         });
+    }
+
+    /// Lets generation take all the memory of the present nodes' GPUs.
+    pub(super) fn reserve_nothing_for_proving(&mut self) {
+        for member in &mut self.members {
+            member.proves = false;
+        }
     }
 
     pub(super) fn get(&self, index: usize) -> Option<&Member> {

@@ -235,7 +235,7 @@ impl Runner {
             let rows =
                 own.stage
                     .rows_before(descriptor, segment, chunk.sequence, chunk.rows.clone());
-            payload.extend(to_payload(rows.ok_or(StageError::NoRows)?));
+            payload.extend(to_payload(&rows.ok_or(StageError::NoRows)?));
         }
         Ok(payload)
     }

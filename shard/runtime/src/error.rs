@@ -509,11 +509,8 @@ pub enum RequestError {
     /// Hidden weights cannot be split across GPUs.
     #[error("hidden weights are proved on one GPU: remove --split")]
     SplitHidden,
-    /// Only GPUs may be used, but scores are measured on the CPU.
-    #[error(
-        "gaps, log-probabilities, top-k, top-p, min-p, penalties and biases are measured on the CPU \
-         before the GPU proves them: remove --gpu-only"
-    )]
+    /// No call returns this, because GPUs measure scores too.
+    #[error("scores cannot be measured on the GPU: remove --gpu-only")]
     MeasuredOnCpu,
     /// The coordinator of local nodes did not admit the job, for this reason.
     #[error("{0}")]
@@ -791,8 +788,8 @@ pub enum ProofFault {
     /// The proof is invalid, and was made on GPUs.
     #[error(
         "the proof made on {gpus} is invalid ({cause}): the GPU probably computes wrongly; check \
-         its driver and memory with `obelysk node doctor --device DEVICE --full`, or remove \
-         --device to prove on the CPU"
+         its driver and memory with `obelysk node doctor --device DEVICE --full`, or use \
+         --device cpu"
     )]
     Gpu {
         /// The names of the GPUs.

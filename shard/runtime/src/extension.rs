@@ -2,13 +2,10 @@
 //! coordinator, a Starknet client and an S3 client only if it needs them.
 
 use crate::Error;
-use crate::error::RequestError;
 use crate::host::Host;
 use crate::models::home::HomeFolder;
 use crate::models::model_folder::ModelFolder;
-use crate::proving::chain_job::{ChainJob, ChainSummary};
-use crate::proving::job_bytes::JobSpec;
-use crate::proving::prove::ProofWithCost;
+use crate::proving::nodes::Nodes;
 use crate::register::limits::ContractCost;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::verifier::registered::Registered;
@@ -19,30 +16,15 @@ pub type LinkSigner = Box<dyn Fn(&str) -> Result<String, String> + Send + Sync>;
 
 /// Implemented by `obelysk_coordinator::SdkExtension`.
 pub trait Extension: std::fmt::Debug + Send + Sync {
-    /// Starts node processes, proves a job on them, and verifies the proof.
-    fn prove_on_nodes(
+    /// Starts this many node processes for a model. They stop when the result is dropped.
+    #[doc(hidden)]
+    fn start_nodes(
         &self,
         host: &dyn Host,
         home: &HomeFolder,
         model: &ModelFolder,
-        spec: &JobSpec,
-        nodes: u32,
-    ) -> Result<ProofWithCost, Error>;
-
-    /// Like [`Self::prove_on_nodes`], for a continued proof.
-    #[doc(hidden)]
-    fn prove_chain_on_nodes(
-        &self,
-        _host: &dyn Host,
-        _home: &HomeFolder,
-        _model: &ModelFolder,
-        _chain: &ChainJob,
-        _nodes: u32,
-    ) -> Result<(ProofWithCost, ChainSummary), Error> {
-        let reason =
-            "this extension starts no nodes for a continued proof: prove it in this process";
-        Err(RequestError::NotContinuable(reason.to_owned()).into())
-    }
+        count: u32,
+    ) -> Result<Box<dyn Nodes>, Error>;
 
     /// Estimates the gas of the proof of this input, or fails with the reason why it cannot be sent.
     fn check_contract(&self, model: &Registered, input: &PublicInput) -> Result<u64, String>;

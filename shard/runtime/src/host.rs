@@ -23,6 +23,9 @@ pub trait Host: Sync {
     fn watch_job(&self, _items_per_kind: usize) -> Box<dyn FnMut(&Event) + '_> {
         Box::new(|_| ())
     }
+    /// Announces that the next job is one of the `count` links of a continued proof.
+    #[doc(hidden)]
+    fn start_link(&self, _index: usize, _count: usize) {}
     /// Completes when the user cancels a cluster job.
     fn interrupted(&self) -> Pin<Box<dyn Future<Output = ()>>> {
         Box::pin(std::future::pending())

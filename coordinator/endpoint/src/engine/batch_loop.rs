@@ -4,7 +4,6 @@
 
 use super::{CompletionRequest, Event, Events, Finish, Token};
 use crate::error::ApiError;
-use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_model::infer::{BatchGenerator, InferError, NextToken};
 use obelysk_model::machine::{CacheMemory, MemoryUse};
 use obelysk_model::{StoredModel, WeightSource};
@@ -23,11 +22,9 @@ const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// then, and would otherwise miss every second pass.
 const MASK_WAIT_DIVISOR: u32 = 16;
 
-/// The weights, device and settings of a model's generation thread.
+/// The weights and settings of a model's generation thread.
 pub(crate) struct LocalGeneration {
     pub weights: Arc<StoredModel>,
-    /// The accelerator, unless the CPU generates.
-    pub offload: Option<Offload<'static>>,
     pub end_tokens: Vec<u32>,
     /// Maximum number of sequences in a batch. Further ones are queued.
     pub max_running: usize,
@@ -144,7 +141,7 @@ impl MaskTask {
 
 impl LocalGeneration {
     fn generator(&self) -> Result<BatchGenerator<'_>, InferError> {
-        BatchGenerator::with_offload(self.weights.descriptor(), self.offload.clone())
+        BatchGenerator::new(self.weights.descriptor())
             .map(|generator| generator.with_prefix_cache(self.prefix_cache_bytes))
     }
 }

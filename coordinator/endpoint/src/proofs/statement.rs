@@ -72,7 +72,7 @@ pub fn has_statement(batch: &Batch, proof: &[u8]) -> bool {
     })
 }
 
-/// Verifies a proof from an untrusted prover, and checks that it covers exactly this batch.
+/// Verifies a stored proof, and checks that it covers exactly this batch.
 pub fn verify_batch_proof(
     model: &Model,
     batch: &Batch,

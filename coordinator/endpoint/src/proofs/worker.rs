@@ -1,5 +1,5 @@
-//! Runs the proving loop: each prover takes one batch at a time, and its proof is verified locally
-//! before it is stored.
+//! Runs the proving loop: each prover takes one batch at a time, and returns a proof that it has
+//! verified.
 
 use super::batch::{self, Batch, Batching, QueuedAnswer};
 use super::compressed::CANNOT_COMPRESS;
@@ -60,7 +60,7 @@ impl std::fmt::Display for ProveError {
 
 /// A proving backend: local processes or a cluster.
 pub trait Prover: Send {
-    /// Proves a batch. `on_progress` receives the progress in percent.
+    /// Proves a batch, and verifies the proof. `on_progress` receives the progress in percent.
     ///
     /// # Errors
     /// The prover is unavailable, or proving failed.
@@ -328,7 +328,7 @@ impl Proofs {
         let on_progress = |percent: u8| self.set_progress(batch, percent);
         let proof = match self.proof_of_other_variant(model, batch) {
             Some(proof) => proof,
-            None => verify_batch_proof(model, batch, prover.prove(model, batch, &on_progress)?)?,
+            None => prover.prove(model, batch, &on_progress)?,
         };
         let _files_guard = self.lock_files();
         let event = self.store_proof(batch.variant, &proof)?;

@@ -526,13 +526,20 @@ impl Pipeline {
 
     /// Returns whether the stages have run a text's rows for this credential, in however many turns.
     pub(super) fn has_run(&self, owner: Owner, text: &Prompt) -> bool {
+        self.find_run(owner, text).is_some()
+    }
+
+    /// Returns a sequence for which [`Self::has_run`] is true.
+    fn find_run(&self, owner: Owner, text: &Prompt) -> Option<u64> {
         let rows = fed_rows(text);
         let ids = || text.ids.iter().chain(&text.completion).take(rows);
-        self.sequences.values().any(|sequence| {
+        let found = self.sequences.iter().find(|(_, sequence)| {
             sequence.account.owner == owner
+                && !matches!(sequence.role, SequenceRole::Padding { .. })
                 && sequence.done_rows >= rows
                 && sequence.tokens.iter().take(rows).eq(ids())
-        })
+        });
+        found.map(|(number, _)| *number)
     }
 
     /// Returns the passes that can start now, and marks them as in flight.

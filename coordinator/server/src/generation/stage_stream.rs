@@ -175,11 +175,12 @@ async fn read_frames(
 /// Returns the shape of a model that the coordinator knows, unless its weights are hidden: nodes
 /// receive hidden weights only when they are assigned work on them.
 pub(super) fn shape_of(shared: &Shared, model: &Id<32>) -> Option<ModelShape> {
+    let allows_hidden = shared.generates_hidden.load(Ordering::Relaxed);
     // Only a registration with hidden weights has an epoch.
     let registered = shared
         .checker
         .registration(&model.0)
-        .filter(|registered| registered.epoch.is_none())?;
+        .filter(|registered| allows_hidden || registered.epoch.is_none())?;
     Some(ModelShape::from_registration(&registered))
 }
 

@@ -63,7 +63,9 @@ pub(crate) async fn forward_results(
     let has_groups = registered.as_deref().and_then(layer_groups).is_some();
     // Stages save the states between layers, but without groups a long text also needs those between
     // passes.
-    let has_states = has_groups || input.tokens() <= MAX_TOKENS;
+    // With hidden weights, a forward result also has a salt from the job's permit.
+    let has_states = (has_groups || input.tokens() <= MAX_TOKENS)
+        && registered.is_some_and(|registered| registered.epoch.is_none());
     // No stage has computed the filler of a padded statement.
     let mut exported = if has_states && announced_class(&input).is_none() {
         export(shared, job, owner, model, &input).await

@@ -281,9 +281,9 @@ pub struct JoinArgs {
     /// Number of CPU threads; 0 uses all cores [default: 0].
     #[arg(long)]
     pub threads: Option<u32>,
-    /// The device to prove on.
+    /// The device that generates and proves.
     #[command(flatten)]
-    pub device: DeviceArgs,
+    pub device: ServiceDeviceArgs,
     /// Minimum number of GPUs that join as one node and share each segment. Use it for segments
     /// that do not fit on one GPU [default: 1].
     #[arg(long, value_name = "GPUS", value_parser = clap::value_parser!(u32).range(1..=64))]
@@ -341,14 +341,29 @@ pub struct JoinArgs {
     /// For nodes that prove in the background of `serve`: run at a lower CPU priority.
     #[arg(long, hide = true)]
     pub gentle: bool,
+    /// For nodes that only generate for `serve`: leave no GPU memory for proving.
+    #[arg(long, hide = true)]
+    pub without_proving: bool,
+}
+
+/// Options that select the device of a command that keeps running, which uses GPUs by default.
+#[derive(Debug, Args)]
+pub struct ServiceDeviceArgs {
+    /// Device to generate and prove on: auto for all usable GPUs or else the CPU, cpu, cuda for all
+    /// GPUs, or a list such as cuda:0,1. With cuda, a GPU that cannot be opened is an error [default:
+    /// auto].
+    #[arg(long, value_name = "DEVICE")]
+    pub device: Option<String>,
+    /// Need GPUs, and fail instead of falling back to the CPU.
+    #[arg(long)]
+    pub gpu_only: bool,
 }
 
 /// Options that select the compute device.
 #[derive(Debug, Args)]
 pub struct DeviceArgs {
-    /// Device to generate and prove on: cpu, cuda:N for GPU N, a list such as cuda:0,1, or
-    /// cuda:all. Work that a GPU cannot do falls back to the CPU, and this is logged [default:
-    /// cpu].
+    /// Device to generate and prove on: cpu, cuda for all GPUs, cuda:N for GPU N, or a list such as
+    /// cuda:0,1. Work that a GPU cannot do falls back to the CPU, and this is logged [default: cpu].
     #[arg(long, value_name = "DEVICE")]
     pub device: Option<String>,
     /// Fail instead of falling back to the CPU.

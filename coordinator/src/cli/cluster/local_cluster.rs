@@ -1,13 +1,11 @@
-//! Starts local nodes and prepares their jobs, for the commands that keep them for several proofs.
+//! Starts local nodes, for the commands that keep them for several proofs.
 
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{Home, this_program};
 use crate::cli::common::output::Out;
 pub use obelysk_coordinator::local_cluster::LocalCluster;
 use obelysk_node::ModelFolder;
-use obelysk_node::job_bytes::JobSpec;
 pub use obelysk_runtime::cluster::blocking::Runtime;
-use obelysk_runtime::proving::prove;
 
 /// Creates a multi-threaded runtime.
 pub fn runtime() -> Result<Runtime, Failure> {
@@ -30,10 +28,4 @@ pub fn start_nodes(
         nodes,
         low_priority,
     )?)
-}
-
-/// Counts a proof with hidden weights, and adds its permit to the job. Other models need no permit.
-pub fn permit(model: &ModelFolder, spec: &mut JobSpec) -> Result<(), Failure> {
-    prove::check_provable_on_nodes(&model.registered)?;
-    Ok(prove::attach_permit(model, spec, None)?)
 }

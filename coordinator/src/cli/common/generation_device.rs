@@ -29,8 +29,8 @@ pub struct DraftArgs {
 /// Options that select the device that generates tokens.
 #[derive(Debug, Args)]
 pub struct GenerationDeviceArgs {
-    /// Device to generate on: cpu, cuda:N for GPU N, a list such as cuda:0,1, or cuda:all. Only
-    /// int16 decoders use a GPU, and the tokens are the same everywhere [default: cpu].
+    /// Device to generate on: cpu, cuda for all GPUs, cuda:N for GPU N, or a list such as cuda:0,1.
+    /// Only int16 decoders use a GPU, and the tokens are the same everywhere [default: cpu].
     #[arg(long, value_name = "DEVICE")]
     pub device: Option<String>,
     /// Fail instead of generating on the CPU when a GPU fails.

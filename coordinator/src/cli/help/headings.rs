@@ -138,6 +138,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "root randomness drand drand-signature checkpoint log-key sample size",
             ),
             ("Checks", "evaluate check prove proof tolerance"),
+            DEVICE,
             CLUSTER,
             SEED_POLICY,
             ("Report", "recipient out store privacy permanent secrets"),

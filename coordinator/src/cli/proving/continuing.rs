@@ -79,7 +79,6 @@ pub fn read_earlier(args: &ProveArgs) -> Result<Option<Earlier>, Failure> {
         (args.detach, Conflict::Detach),
         (args.batch.is_some(), Conflict::Batch),
         (!args.hide.is_empty(), Conflict::HiddenText),
-        (args.device.gpu_only, Conflict::GpuOnly),
         (args.verifier.is_some(), Conflict::Contract),
     ];
     if let Some((_, conflict)) = conflicts.iter().find(|(applies, _)| *applies) {

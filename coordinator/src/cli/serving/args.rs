@@ -1,6 +1,6 @@
 //! Defines the arguments of `serve`, `key`, `log` and `audit`.
 
-use crate::cli::cluster::args::parse_seconds;
+use crate::cli::cluster::args::{DeviceArgs, ServiceDeviceArgs, parse_seconds};
 use crate::cli::cluster::client_args::{PeriodArgs, Quota, parse_quota};
 use crate::cli::common::encryption::parse_recipient;
 use crate::cli::proving::strict::StrictArgs;
@@ -13,9 +13,15 @@ use obelysk_endpoint::{Prove, Sampling, SamplingSetting, VerifierLevel};
 use obelysk_protocol::verifier::Tolerance;
 use std::path::PathBuf;
 
+/// A cluster's node or an upstream may be using this machine's GPUs, so `serve` has another default.
+const SERVE_DEVICE_HELP: &str = "Device to generate and prove on: auto for all usable GPUs or else the CPU, \
+    cpu, cuda for all GPUs, or a list such as cuda:0,1. With cuda, a GPU that cannot be opened is an \
+    error [default: auto, or cpu with `--coordinator` or `--upstream`]";
+
 /// Arguments of `serve`.
 #[derive(Debug, Args)]
-#[command(mut_arg("upstream", |arg| arg.conflicts_with_all(["device", "generate_on"])))]
+#[command(mut_arg("upstream", |arg| arg.conflicts_with("generate_on")))]
+#[command(mut_arg("device", |arg| arg.help(SERVE_DEVICE_HELP)))]
 pub struct EndpointArgs {
     /// Model to serve: a registered name or folder, or a preset (such as `smollm2`) or
     /// hf:OWNER/NAME, which is registered on first use. Can be repeated [default: `models` in the
@@ -29,7 +35,7 @@ pub struct EndpointArgs {
     /// TCP port to listen on; a shorter alternative to `--listen` [default: 8000].
     #[arg(long, conflicts_with = "listen")]
     pub port: Option<u16>,
-    /// Number of local prover processes. They run at a lower CPU priority than generation.
+    /// Number of prover processes, if the CPU proves. They run at a lower priority than generation.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub nodes: u32,
     /// Prove on the cluster of the coordinator at this address instead of locally.
@@ -50,9 +56,9 @@ pub struct EndpointArgs {
     /// Options of speculative decoding.
     #[command(flatten)]
     pub draft: crate::cli::common::generation_device::DraftArgs,
-    /// The device that generates.
+    /// The device that generates and proves.
     #[command(flatten)]
-    pub device: crate::cli::common::generation_device::GenerationDeviceArgs,
+    pub device: ServiceDeviceArgs,
     /// The engine that generates in place of Obelysk's own.
     #[command(flatten)]
     pub upstream: super::upstream::UpstreamArgs,
@@ -106,8 +112,8 @@ pub struct EndpointArgs {
     /// repeated.
     #[arg(long, value_name = "FILE", conflicts_with = "coordinator")]
     pub public_prompt: Vec<PathBuf>,
-    /// Maximum number of proofs in flight when using `--coordinator`. Always 1 with hidden weights
-    /// [default: as many as keep the cluster's nodes busy, from 4 to 64].
+    /// Maximum number of proofs in flight on GPUs or a cluster. Always 1 with hidden weights
+    /// [default: as many as keep the nodes busy, from 4 to 64].
     #[arg(long, value_name = "PROOFS", value_parser = clap::value_parser!(u32).range(1..=256))]
     pub max_proving: Option<u32>,
     /// Refuse requests with status 429 while the waiting proofs are expected to take longer than this:
@@ -496,9 +502,12 @@ pub struct AuditArgs {
     /// Clients' receipts and earlier roots.
     #[command(flatten)]
     pub history: HistoryArgs,
-    /// Number of local prover processes.
+    /// Number of prover processes, if the CPU proves.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub nodes: u32,
+    /// The device that re-runs and proves the models whose weights are on this machine.
+    #[command(flatten)]
+    pub device: DeviceArgs,
     /// Encrypt texts and proofs to this age public key. Can be repeated [default: no encryption].
     #[arg(long, value_name = "AGE1…", value_parser = parse_recipient)]
     pub recipient: Vec<String>,

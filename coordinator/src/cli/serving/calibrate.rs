@@ -13,7 +13,6 @@ use obelysk_endpoint::upstream::MAX_USUAL_TOLERANCE;
 use obelysk_protocol::verifier::{CompletionScore, Tolerance};
 use obelysk_runtime::cluster::remote::{self, generation_cache_bytes};
 use obelysk_runtime::host::Host;
-use obelysk_runtime::inference::generation_devices::GenerationDevices;
 use serde_json::json;
 
 /// The questions that the upstream answers, one a line.
@@ -51,11 +50,10 @@ pub fn run(out: &Out, home: &Home, args: &CalibrateArgs) -> Result<(), Failure> 
     let remote = args.cluster.open(home)?;
     let folder = home.open_or_fetch(out, remote.as_ref(), &args.model)?;
     upstream::check_supported(&folder)?;
-    let cpu = GenerationDevices::dedicated(Vec::new(), false);
     let cluster = remote::select(remote.as_ref(), &folder)?;
     let weights = match cluster {
         Some(_) => unread_weights(&folder),
-        None => load_weights(out, &folder, generation_cache_bytes(), &cpu)?.weights,
+        None => load_weights(out, &folder, generation_cache_bytes())?,
     };
     let model = served_model(out, folder, weights)?;
     let runtime = runtime()?;

@@ -1,7 +1,7 @@
 //! Divides the memory of `serve`: sizes its prefix cache, and finds the longest text that it has the
 //! memory to generate and prove.
 
-use obelysk_endpoint::{EARLIER_DEFAULT_TOKENS, EndpointOptions, ServedModel};
+use obelysk_endpoint::{EARLIER_DEFAULT_TOKENS, ServedModel};
 use obelysk_model::cuts::{LinkModel, LinkSize};
 use obelysk_model::infer::kv_bytes_per_token;
 use obelysk_model::validate::segment_memory_bytes;
@@ -10,7 +10,6 @@ use obelysk_node::prover_engine::largest_item_of;
 use obelysk_protocol::circuit::continued::state_cells;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_runtime::inference::generation_devices::GenerationDevices;
 use obelysk_runtime::machine::MemoryBudget;
 use obelysk_runtime::proving::chain::node_limits;
 
@@ -29,12 +28,11 @@ pub(super) struct MemoryTokens {
 
 /// The work that `serve` runs locally, and so needs memory for.
 pub(super) struct Workload<'a> {
-    /// The decoders that generate here.
+    /// The decoders that generate in this process.
     pub generating: Vec<&'a ServedModel>,
     pub max_running: usize,
-    /// Number of local prover processes, which is 0 if a cluster proves or nothing is proved.
+    /// Number of local prover processes, which is 0 if GPUs or a cluster prove, or if nothing is proved.
     pub provers: u32,
-    pub devices: &'a GenerationDevices,
 }
 
 impl Workload<'_> {
@@ -46,15 +44,9 @@ impl Workload<'_> {
     }
 
     /// Returns the most tokens for which a model has memory.
-    pub fn max_tokens(&self, model: &ServedModel, options: &EndpointOptions) -> MemoryTokens {
+    pub fn max_tokens(&self, model: &ServedModel) -> MemoryTokens {
         let generates_here = self.generating.iter().any(|other| other.name == model.name);
-        let kv_bytes = if options.accelerators.contains_key(&model.name) {
-            let gpus = self.devices.gpus().iter();
-            gpus.map(|gpu| gpu.info().budget.saturating_sub(gpu.used_bytes()))
-                .sum()
-        } else {
-            MemoryBudget::of_node(1).reserve_bytes()
-        };
+        let kv_bytes = MemoryBudget::of_node(1).reserve_bytes();
         let memory = Memory {
             kv_bytes: generates_here.then(|| kv_bytes / self.max_running.max(1)),
             prover_bytes: (self.provers > 0).then(|| {

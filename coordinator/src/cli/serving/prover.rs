@@ -1,30 +1,31 @@
-//! Proves the answers of `obelysk serve`, either on local node processes or on a remote cluster. A
-//! model with hidden weights (one whose registration has an `epoch`) also needs a permit, the
-//! owner's authorisation for one proof. `ProveError::Away` marks a failure as retryable.
+//! Hands the answers of `obelysk serve` to the SDK's prover, and decides which of its failures count
+//! against them. `ProveError::Away` marks a failure that does not.
 
-use crate::cli::cluster::local_cluster::{LocalCluster, permit, runtime, start_nodes};
-use crate::cli::common::exit::{Code, Failure};
+use super::nodes::ProvingNodes;
+use super::progress;
+use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
-use crate::cli::common::job_progress::StepCounter;
-use crate::cli::common::output::Out;
-use obelysk_coordinator::{CoordinatorError, JobResult, Progress, Submitter, submit_remote_as};
+use crate::cli::proving::prove;
+use obelysk_coordinator::CoordinatorError;
 use obelysk_endpoint::proofs::{Batch, ContinueError, ContinuedProof, ProveError, Prover};
 use obelysk_endpoint::{Model, ServedModel};
-use obelysk_node::engine::links::is_state_missing;
-use obelysk_node::group_job::GroupJobSpec;
+use obelysk_net::submit::SubmitError;
+use obelysk_node::ModelFolder;
 use obelysk_node::job_bytes::JobSpec;
-use obelysk_node::job_bytes::items_per_kind;
 use obelysk_node::service::Dialer;
-use obelysk_node::service::supply::{FailureCause, failure_cause, link_memory};
-use obelysk_node::{CoordinatorAddress, ModelFolder};
+use obelysk_node::service::supply::{FailureCause, failure_cause};
+use obelysk_protocol::circuit::Sequence;
+use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::Checkpoint;
-use obelysk_protocol::wire::Event;
-use obelysk_runtime::cluster::credentials::{Client, find_credential};
-use obelysk_runtime::cluster::renewal;
+use obelysk_runtime::cluster::credentials::block_on;
 use obelysk_runtime::earlier_formats::modes::JobMode;
-use obelysk_runtime::inference::products;
-use obelysk_runtime::proving::chain::{Answer, Chain, node_limits, require_continuable};
+use obelysk_runtime::host::LogHost;
+use obelysk_runtime::inference::generate::Tokens;
+use obelysk_runtime::inference::score::MeasuredBatch;
+use obelysk_runtime::proving::chain::{Answer, require_continuable};
+use obelysk_sdk::error::{ClusterError, RequestError};
+use obelysk_sdk::{Error, Inference, Proof, ProveOptions};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -34,107 +35,122 @@ const PRIORITY: u8 = 3;
 /// The percentage of a compressed proof's progress that its padded proof stands for.
 const PADDED_PERCENT: u16 = 30;
 
-/// The location at which proofs are computed.
-pub enum ProvingLocation {
-    /// On this many local node processes.
-    Local(u32),
-    /// On the cluster at this address, with an optional client credential.
-    Remote(CoordinatorAddress, Option<Client>),
+/// What the provers of one server share.
+struct Settings {
+    home: Home,
+    nodes: ProvingNodes,
+    models: BTreeMap<Digest, obelysk_sdk::Model>,
+    /// The options of a batch's proof, with the mode of the settings file.
+    options: ProveOptions,
+    /// Maximum number of proofs in flight.
+    max_proving: u32,
 }
 
-impl ProvingLocation {
-    /// Returns the way to the cluster's leader, if a cluster proves.
-    pub fn dialer(&self) -> Option<Dialer> {
-        match self {
-            Self::Local(_) => None,
-            Self::Remote(address, client) => Some(dialer(address, client.as_ref())),
-        }
-    }
-
-    /// Renews the credential for the cluster, if there is one, until the process ends.
-    pub fn keep_credential_renewed(&self) {
-        if let Self::Remote(address, Some(client)) = self
-            && let Some(file) = &client.file
-        {
-            renewal::keep_renewed(file.clone(), address.clone());
-        }
-    }
+/// The last job that used a permit of hidden weights, unless it failed.
+struct PermittedJob {
+    spec: JobSpec,
+    has_proof: bool,
 }
 
 /// Proves batches of answers, one at a time.
 pub struct BatchProver {
-    home: Home,
-    location: Arc<ProvingLocation>,
-    mode: u8,
-    /// Maximum number of proofs in flight on a cluster, including this prover's.
-    max_proving: u32,
-    /// The local node processes, with the id of the model that they serve.
-    cluster: Option<(Digest, LocalCluster)>,
-    /// For each model with hidden weights: the last job that used a permit (unless it failed), and
-    /// whether the cluster has returned its proof.
-    last_permitted_job: BTreeMap<Digest, (JobSpec, bool)>,
+    settings: Arc<Settings>,
+    prover: obelysk_sdk::Prover,
+    permitted_jobs: BTreeMap<Digest, PermittedJob>,
 }
 
 impl BatchProver {
-    /// Creates a prover for the given proof mode. Local processes start when the first batch
-    /// arrives.
-    pub fn new(home: Home, location: impl Into<Arc<ProvingLocation>>, mode: u8) -> Self {
-        let location = location.into();
-        Self {
-            home,
-            location,
-            mode,
-            max_proving: 1,
-            cluster: None,
-            last_permitted_job: BTreeMap::new(),
-        }
-    }
-
-    /// Allows up to `max_proving` proofs in flight on a remote cluster. The limit stays at one for
-    /// local processes, which one proof keeps busy, and with hidden weights, where no new permit is
-    /// taken until the cluster has responded to the previous job.
-    pub fn with_max_proving(self, max_proving: u32, models: &[ServedModel]) -> Self {
+    /// Creates a prover that has up to `max_proving` proofs in flight. The limit is one on the CPU, which
+    /// one proof keeps busy, and with hidden weights, where no new permit is taken until the nodes have
+    /// responded to the previous job.
+    pub fn new(
+        home: &Home,
+        nodes: ProvingNodes,
+        models: &[ModelFolder],
+        mode: u8,
+        max_proving: u32,
+    ) -> Result<Self, Failure> {
+        let sdk = home.sdk_with_host(LogHost);
         let has_hidden_weights = models.iter().any(|model| model.registered.epoch.is_some());
-        if has_hidden_weights || matches!(*self.location, ProvingLocation::Local(_)) {
-            self
-        } else {
-            Self {
-                max_proving,
-                ..self
-            }
-        }
-    }
-
-    fn job_of(&self, model: &Model, batch: &Batch) -> JobSpec {
-        JobSpec {
-            model: model.id,
-            mode: self.mode,
-            ids: batch.ids.clone(),
-            sequences: batch.sequences.clone(),
-            permit: None,
-        }
-        .with_lists(&batch.lists())
-    }
-
-    /// Returns the local cluster for this model, starting it or replacing another model's if
-    /// necessary.
-    fn local_cluster(&mut self, model: &Model, nodes: u32) -> Result<&mut LocalCluster, Failure> {
-        self.cluster
-            .take_if(|(id, _)| *id != model.id)
-            .into_iter()
-            .for_each(|(_, other)| other.stop());
-        let cluster = match self.cluster.take() {
-            Some(cluster) => cluster,
-            None => {
-                let folder =
-                    products::attach_for_server(ModelFolder::open_any(&model.about.folder)?);
-                (
-                    model.id,
-                    start_nodes(&Out::silent(), &self.home, &folder, nodes, true)?,
-                )
-            }
+        let is_serial = has_hidden_weights || nodes.dialer.is_none();
+        let entry = |model: &ModelFolder| (model.id, sdk.model_of(model.clone()));
+        let settings = Settings {
+            home: home.clone(),
+            nodes,
+            models: models.iter().map(entry).collect(),
+            options: prove::options(Some(mode))?.priority(PRIORITY),
+            max_proving: if is_serial { 1 } else { max_proving },
         };
-        Ok(&mut self.cluster.insert(cluster).1)
+        Ok(Self::with_settings(Arc::new(settings))?)
+    }
+
+    fn with_settings(settings: Arc<Settings>) -> Result<Self, Error> {
+        let sdk = settings.home.sdk_with_host(LogHost);
+        Ok(Self {
+            prover: sdk.prover_on(settings.nodes.nodes.clone())?,
+            permitted_jobs: BTreeMap::new(),
+            settings,
+        })
+    }
+
+    /// Returns the SDK's form of a served model, and of texts with their token lists.
+    fn inference(
+        &self,
+        model: &Model,
+        ids: &[u32],
+        sequences: &[Sequence],
+        lists: Vec<SequenceLists>,
+    ) -> (obelysk_sdk::Model, Inference) {
+        let model = self.settings.models[&model.id].clone();
+        let measured = MeasuredBatch {
+            tokens: Tokens {
+                ids: ids.to_vec(),
+                sequences: sequences.to_vec(),
+            },
+            lists,
+            scores: Vec::new(),
+        };
+        let inference = Inference::from_measured(&model, measured);
+        (model, inference)
+    }
+
+    /// Calls `prove` for a proof of this many sequences, and passes its progress on.
+    fn run(
+        &mut self,
+        sequences: usize,
+        on_progress: &dyn Fn(u8),
+        prove: impl FnOnce(&mut obelysk_sdk::Prover) -> Result<Proof, Error> + Send,
+    ) -> Result<Proof, ContinueError> {
+        let dialer = self.settings.nodes.dialer.as_ref();
+        let prover = &mut self.prover;
+        let outcome = progress::watch(on_progress, |host| {
+            prover.report_to(host.clone());
+            prove(prover).map_err(|error| classify(error, dialer, host.job_id(), sequences))
+        });
+        outcome.unwrap_or_else(|| Err(ProveError::Failed("proving has crashed".to_owned()).into()))
+    }
+
+    /// Proves a batch in one proof.
+    fn prove_batch(
+        &mut self,
+        model: &Model,
+        batch: &Batch,
+        options: &ProveOptions,
+        on_progress: &dyn Fn(u8),
+    ) -> Result<Vec<u8>, ProveError> {
+        let (model, inference) = self.inference(model, &batch.ids, &batch.sequences, batch.lists());
+        let proved = if model.registration().epoch.is_some() {
+            self.prove_with_permit(&model, &inference, on_progress)
+        } else {
+            let prove =
+                |prover: &mut obelysk_sdk::Prover| prover.prove(&model, &inference, options);
+            self.run(batch.sequences.len(), on_progress, prove)
+        };
+        match proved {
+            Ok(proof) => Ok(proof.bytes().to_vec()),
+            Err(ContinueError::Prove(error)) => Err(error),
+            Err(ContinueError::Unsupported(reason)) => Err(ProveError::Failed(reason)),
+        }
     }
 
     /// Proves with hidden weights. Each permit allows one proof, so no new permit is taken while
@@ -142,109 +158,41 @@ impl BatchProver {
     /// because it could not be written).
     fn prove_with_permit(
         &mut self,
-        model: &Model,
-        mut spec: JobSpec,
+        model: &obelysk_sdk::Model,
+        inference: &Inference,
         on_progress: &dyn Fn(u8),
-    ) -> Result<Vec<u8>, ProveError> {
-        if let Some((previous_spec, has_proof)) = self.last_permitted_job.remove(&model.id)
-            && (!has_proof || previous_spec.encode_without_permit() == spec.encode_without_permit())
-        {
-            let outcome = self.submit(model, &previous_spec, on_progress);
-            if previous_spec.encode_without_permit() == spec.encode_without_permit()
-                || matches!(outcome, Err(ProveError::Away(_)))
-            {
-                return outcome;
+    ) -> Result<Proof, ContinueError> {
+        if let Some(PermittedJob { spec, has_proof }) = self.permitted_jobs.remove(&model.id()) {
+            // These proofs have no token lists, so their tokens are their whole statement.
+            let is_same = spec.ids == inference.ids() && spec.sequences == inference.sequences();
+            if is_same || !has_proof {
+                let outcome = self.submit(model, spec, on_progress);
+                if is_same || matches!(outcome, Err(ContinueError::Prove(ProveError::Away(_)))) {
+                    return outcome;
+                }
             }
         }
-        let permit_result = ModelFolder::open_any(&model.about.folder)
-            .map_err(Failure::from)
-            .and_then(|folder| permit(&folder, &mut spec));
-        permit_result.map_err(|failure| ProveError::Failed(failure.error.to_string()))?;
-        self.submit(model, &spec, on_progress)
+        let options = ProveOptions::default().mode(JobMode::SERVED_HIDDEN.into());
+        let job = self.prover.plan(model, inference, &options);
+        let spec = job.and_then(obelysk_sdk::Job::into_permitted_spec);
+        let spec = spec.map_err(|error| ProveError::Failed(error.to_string()))?;
+        self.submit(model, spec, on_progress)
     }
 
     fn submit(
         &mut self,
-        model: &Model,
-        spec: &JobSpec,
+        model: &obelysk_sdk::Model,
+        spec: JobSpec,
         on_progress: &dyn Fn(u8),
-    ) -> Result<Vec<u8>, ProveError> {
-        let outcome = self.run_job(model, &spec.clone().into(), on_progress);
-        if spec.permit.is_some() && !matches!(outcome, Err(ProveError::Failed(_))) {
-            self.last_permitted_job
-                .insert(model.id, (spec.clone(), outcome.is_ok()));
+    ) -> Result<Proof, ContinueError> {
+        let prove = |prover: &mut obelysk_sdk::Prover| prover.prove_spec(model, &spec, PRIORITY);
+        let outcome = self.run(spec.sequences.len(), on_progress, prove);
+        if let Ok(_) | Err(ContinueError::Prove(ProveError::Away(_))) = outcome {
+            let has_proof = outcome.is_ok();
+            (self.permitted_jobs).insert(model.id(), PermittedJob { spec, has_proof });
         }
-        outcome.map(|result| result.proof)
+        outcome
     }
-
-    fn run_job(
-        &mut self,
-        model: &Model,
-        job: &GroupJobSpec,
-        on_progress: &dyn Fn(u8),
-    ) -> Result<JobResult, ProveError> {
-        match &*self.location {
-            &ProvingLocation::Local(nodes) => self.prove_locally(model, job, nodes, on_progress),
-            ProvingLocation::Remote(address, client) => {
-                let mut steps = StepCounter::default();
-                let segments = items_per_kind(&model.about.registered, job.own.input().tokens());
-                let on_event = |event: &Event| {
-                    on_progress(steps.percent(segments, &event.phase, event.done, event.total))
-                };
-                prove_remotely(address, client.as_ref(), job, on_event)
-            }
-        }
-    }
-
-    fn prove_locally(
-        &mut self,
-        model: &Model,
-        job: &GroupJobSpec,
-        nodes: u32,
-        on_progress: &dyn Fn(u8),
-    ) -> Result<JobResult, ProveError> {
-        // A shortage of processes or memory is temporary, so the error is retryable.
-        let cluster = self.local_cluster(model, nodes).map_err(retryable)?;
-        let mut steps = StepCounter::default();
-        let on_event = |segments, event: &Progress| {
-            on_progress(steps.percent(segments, event.phase, event.done, event.total))
-        };
-        let result = cluster.prove_job_with_progress(job, on_event);
-        log_products();
-        result.map_err(|error| {
-            let reason = Failure::from(error).error.to_string();
-            // After a failure, start the next proof with fresh processes. An evicted state is none.
-            if !is_state_missing(&reason) {
-                if let Some((_, cluster)) = self.cluster.take() {
-                    cluster.stop();
-                }
-                clear_products(model);
-            }
-            ProveError::Failed(reason)
-        })
-    }
-
-    /// Returns the memory of the nodes, to which links are cut.
-    fn link_memory(&mut self, model: &Model) -> Result<u64, ContinueError> {
-        match &*self.location {
-            &ProvingLocation::Local(nodes) => {
-                let cluster = self.local_cluster(model, nodes).map_err(retryable)?;
-                let memory = cluster.link_memory(model.id);
-                Ok(memory.map_err(|error| ProveError::Failed(error.to_string()))?)
-            }
-            ProvingLocation::Remote(address, client) => {
-                let query =
-                    async { link_memory(&mut dialer(address, client.as_ref()), model.id).await };
-                let answer = runtime().map_err(retryable)?.block_on(query);
-                let memory = answer.map_err(|error| ProveError::Away(error.to_string()))?;
-                memory.map_err(ContinueError::Unsupported)
-            }
-        }
-    }
-}
-
-fn retryable(failure: Failure) -> ProveError {
-    ProveError::Away(failure.error.to_string())
 }
 
 impl Prover for BatchProver {
@@ -254,18 +202,8 @@ impl Prover for BatchProver {
         batch: &Batch,
         on_progress: &dyn Fn(u8),
     ) -> Result<Vec<u8>, ProveError> {
-        let spec = self.job_of(model, batch);
-        match model.about.registered.epoch {
-            Some(_) => self.prove_with_permit(
-                model,
-                JobSpec {
-                    mode: JobMode::SERVED_HIDDEN.id(),
-                    ..spec
-                },
-                on_progress,
-            ),
-            None => self.submit(model, &spec, on_progress),
-        }
+        let options = self.settings.options.clone();
+        self.prove_batch(model, batch, &options, on_progress)
     }
 
     fn prove_compressed(
@@ -274,29 +212,29 @@ impl Prover for BatchProver {
         batch: &Batch,
         on_progress: &dyn Fn(u8),
     ) -> Result<Vec<u8>, ProveError> {
-        let registered = &model.about.registered;
-        let spec = JobSpec {
-            mode: JobMode::choose(None, registered).id(),
-            ..self.job_of(model, batch)
-        };
-        let spec = (spec.padded(registered)).map_err(|it| ProveError::Failed(it.to_string()))?;
         let report = |from: u16, to: u16, percent: u8| {
             on_progress((from + (to - from) * u16::from(percent) / 100) as u8);
         };
-        let proof = self.submit(model, &spec, &|percent| report(0, PADDED_PERCENT, percent))?;
+        let options = ProveOptions::default().priority(PRIORITY).padded(true);
+        let on_progress = |percent| report(0, PADDED_PERCENT, percent);
+        let proof = self.prove_batch(model, batch, &options, &on_progress)?;
         let on_progress = |percent| report(PADDED_PERCENT, 100, percent);
-        super::compressing::compress(&self.home, &self.location, registered, &proof, &on_progress)
+        let Settings { home, nodes, .. } = &*self.settings;
+        let registered = &model.about.registered;
+        super::compressing::compress(
+            home,
+            &nodes.compress_options,
+            registered,
+            &proof,
+            &on_progress,
+        )
     }
 
     fn concurrent(&self) -> Vec<Box<dyn Prover>> {
-        let new_prover = |_| {
-            Box::new(Self::new(
-                self.home.clone(),
-                self.location.clone(),
-                self.mode,
-            )) as Box<dyn Prover>
-        };
-        (1..self.max_proving).map(new_prover).collect()
+        // A prover on nodes opens no device, so creating it does not fail.
+        let provers = (1..self.settings.max_proving)
+            .filter_map(|_| Self::with_settings(self.settings.clone()).ok());
+        provers.map(|it| Box::new(it) as Box<dyn Prover>).collect()
     }
 
     fn check_continued(&self, model: &ServedModel) -> Result<(), String> {
@@ -311,87 +249,53 @@ impl Prover for BatchProver {
         parent: Option<&Checkpoint>,
         on_progress: &dyn Fn(u8),
     ) -> Result<ContinuedProof, ContinueError> {
-        let limits = node_limits(self.link_memory(model)?);
-        let chain = Chain::plan(&model.about.registered, answer, parent, limits)
-            .map_err(|error| ContinueError::Unsupported(error.to_string()))?;
-        let links = chain.links().len();
-        let result = chain.run_jobs(|index, link| {
-            let on_progress = |percent: u8| {
-                on_progress(((100 * index + usize::from(percent)) / links) as u8);
-            };
-            self.run_job(model, link, &on_progress)
-        })?;
-        let verified = (chain.accept(result)).map_err(|it| ProveError::Failed(it.to_string()))?;
+        let lists = vec![answer.lists().clone()];
+        let (model, inference) = self.inference(model, answer.ids(), &[answer.sequence()], lists);
+        let options = ProveOptions::default().priority(PRIORITY).continuable(true);
+        let options = parent.into_iter().fold(options, ProveOptions::parent);
+        let prove = |prover: &mut obelysk_sdk::Prover| prover.prove(&model, &inference, &options);
+        let proof = self.run(1, on_progress, prove)?;
+        let no_checkpoint = || ProveError::Failed("the proof has no checkpoint".to_owned());
         Ok(ContinuedProof {
-            proof: verified.proved.proof,
-            checkpoint: verified.checkpoint,
+            checkpoint: proof.checkpoint().cloned().ok_or_else(no_checkpoint)?,
+            proof: proof.bytes().to_vec(),
         })
     }
 }
 
-/// Drops a model's cached matrix products. One that was damaged in memory would fail every attempt.
-fn clear_products(model: &Model) {
-    let folder = ModelFolder::open_any(&model.about.folder).ok();
-    if let Some(cache) = folder.and_then(|it| products::attach_for_server(it).products()) {
-        cache.clear();
-    }
-}
-
-/// Logs how many columns of matrix products were multiplied and reused since the start.
-fn log_products() {
-    let usage = products::usage();
-    let counts = || usage.columns.values();
-    tracing::debug!(
-        generated = counts().map(|it| it.generated).sum::<u64>(),
-        multiplied = counts().map(|it| it.multiplied).sum::<u64>(),
-        reused = counts().map(|it| it.reused).sum::<u64>(),
-        spilled_bytes = usage.disk_bytes,
-        "columns of matrix products"
-    );
-}
-
-fn submitter(client: Option<&Client>) -> Submitter<'_> {
-    Submitter {
-        name: obelysk_coordinator_server::SERVE_CLIENT,
-        identity: client.map(|client| &client.identity),
-        others: client.map_or(&[], |client| &client.addresses),
-        priority: PRIORITY,
-    }
-}
-
-fn dialer(address: &CoordinatorAddress, client: Option<&Client>) -> Dialer {
-    let file = client.and_then(|client| client.file.clone());
-    submitter(client).dialer(address).with_credential_file(file)
-}
-
-fn prove_remotely(
-    address: &CoordinatorAddress,
-    client: Option<&Client>,
-    spec: &GroupJobSpec,
-    mut on_event: impl FnMut(&Event),
-) -> Result<JobResult, ProveError> {
-    let current = client.and_then(|client| client.reread(address));
-    let submitter = submitter(current.as_ref().or(client));
-    runtime().map_err(retryable)?.block_on(async {
-        let mut job = None;
-        let on_event = |event: &Event| {
-            // An event about a lost connection names no job.
-            job = job.or(Some(event.job).filter(|id| *id != [0; 32]));
-            on_event(event);
-        };
-        match submit_remote_as(submitter, address, &spec.encode(), spec.own.model, on_event).await {
-            Ok(result) => Ok(result),
-            Err(CoordinatorError::Job(reason)) => {
-                let mut dialer = submitter.dialer(address);
-                let cause = match job {
-                    Some(job) => failure_cause(&mut dialer, job).await.ok().flatten(),
-                    None => None,
-                };
-                Err(job_error(reason, cause, spec.own.sequences.len()))
-            }
-            Err(error) => Err(ProveError::Away(error.to_string())),
+/// Decides what an error means for a proof of this many sequences. `dialer` reaches the coordinator of
+/// its last job, which knows why that failed.
+fn classify(
+    error: Error,
+    dialer: Option<&Dialer>,
+    job: Option<[u8; 32]>,
+    sequences: usize,
+) -> ContinueError {
+    match error {
+        Error::Request(RequestError::NotContinuable(reason)) => {
+            return ContinueError::Unsupported(reason);
         }
-    })
+        Error::Cluster(ClusterError::Submit(SubmitError::Job(reason)))
+        | Error::Request(RequestError::RefusedByNodes(reason)) => match dialer {
+            Some(dialer) => {
+                let ask = |job| {
+                    block_on(failure_cause(&mut dialer.clone(), job))
+                        .ok()?
+                        .ok()?
+                };
+                job_error(reason, job.and_then(ask), sequences)
+            }
+            // No other node will join the processes on the CPU.
+            None => ProveError::Failed(reason),
+        },
+        // The cluster is out of reach, or this machine is short of processes or memory for now.
+        Error::Runtime(_)
+        | Error::Cluster(
+            ClusterError::Submit(_) | ClusterError::Service(_) | ClusterError::LocalNodes(_),
+        ) => ProveError::Away(error.to_string()),
+        _ => ProveError::Failed(error.to_string()),
+    }
+    .into()
 }
 
 /// Decides whether a failed job counts as a failed attempt at a proof of this many sequences.
@@ -410,25 +314,6 @@ fn job_error(reason: String, cause: Option<FailureCause>, sequences: usize) -> P
         }
         _ => ProveError::Failed(reason),
     }
-}
-
-/// Returns the proving location that the arguments select.
-pub fn proving_location(
-    home: &Home,
-    args: &super::args::EndpointArgs,
-) -> Result<ProvingLocation, Failure> {
-    let Some(address) = &args.coordinator else {
-        return Ok(ProvingLocation::Local(args.nodes));
-    };
-    let address: CoordinatorAddress = address.parse()?;
-    let client = find_credential(home, &address, args.client.as_deref())?;
-    if args.client.is_some() && client.is_none() {
-        return Err(Failure {
-            code: Code::Input,
-            error: anyhow::anyhow!("the file given with --client is not a client credential"),
-        });
-    }
-    Ok(ProvingLocation::Remote(address, client))
 }
 
 #[cfg(test)]

@@ -3,28 +3,32 @@
 
 use super::args::EndpointArgs;
 use super::backlog::{BacklogMonitor, INITIAL_IN_FLIGHT, MAX_IN_FLIGHT};
+use super::gpus::{GpuSelection, LocalGpus};
 use super::memory::Workload;
-use super::prover::{BatchProver, proving_location};
+use super::nodes::ProvingNodes;
+use super::prover::BatchProver;
 use super::{compressing, shared};
+use crate::cli::cluster::args::DeviceArgs;
 use crate::cli::cluster::coordinator::daemon;
 use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, name_of};
 use crate::cli::common::output::{Out, heartbeat, hex};
-use crate::cli::common::signals;
+use crate::cli::common::{device, signals};
 use obelysk_endpoint::Dialect;
 use obelysk_endpoint::{
     ClusterGeneration, DefaultSampling, Endpoint, EndpointConfig, EndpointError, EndpointOptions,
     EndpointSettings, Prove, SamplingSetting, ServedModel, VerifierLevel,
 };
-use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_model::{StoredModel, WeightSource as _};
 use obelysk_node::ModelFolder;
+use obelysk_node::config::AUTO_DEVICE;
 use obelysk_runtime::cluster::remote::{self, ClusterClient};
 use obelysk_runtime::inference::generate::open_weights;
 use obelysk_runtime::inference::generation_devices::GenerationDevices;
 use obelysk_runtime::inference::products;
 use obelysk_runtime::models::model_files::ModelFiles;
+use obelysk_sdk::DeviceChoice;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -98,16 +102,10 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     };
     // Joining cannot be undone, so it waits until the models are known to be good.
     let own_state = shared_location.is_none().then(open_state).transpose()?;
-    let location = proving_location(home, args)?;
-    let mut models: Vec<ServedModel> = Vec::new();
-    let devices = args.device.open(out, home)?;
-    let has_gpu = !devices.gpus().is_empty();
-    if has_gpu && args.coordinator.is_none() {
-        out.note(
-            "the GPU generates, but local prover processes use the CPU; to prove on GPUs, give \
-             --coordinator with a cluster whose nodes have them",
-        );
-    }
+    let proving_cluster = ProvingNodes::of_cluster(home, args)?;
+    let requested = requested_device(args)?;
+    let selection = GpuSelection::test(out, home, requested.as_ref(), args.device.gpu_only)?;
+    let has_gpu = selection.count() > 0;
     let remote = ClusterClient::new(
         home,
         args.coordinator.as_deref(),
@@ -118,8 +116,6 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let cache_bytes = remote::generation_cache_bytes()
         / config.models.len()
         / if remote.is_some() { 1 } else { 2 };
-    let first_use = args.device.register_options()?;
-    let mut cluster_model_ids = Vec::new();
     let mut options = EndpointOptions::default();
     for file in &args.public_prompt {
         let unreadable = |error| Failure::input(format!("cannot read {}: {error}", file.display()));
@@ -127,12 +123,11 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         options.public_prompts.insert(file.clone(), body);
     }
     let proves_here = args.coordinator.is_none() && config.prove != Prove::None;
+    let mut folders = Vec::new();
+    let mut cluster_model_ids = Vec::new();
     for name in &config.models {
-        let mut model = remote::open_model(out, home, remote.as_ref(), name, first_use)?;
-        // With `--prove requested`, most of generation's products would never be read.
-        if proves_here && config.prove == Prove::All {
-            model = products::attach_for_server(model);
-        }
+        let first_use = selection.register_options();
+        let model = remote::open_model(out, home, remote.as_ref(), name, first_use)?;
         obelysk_runtime::proving::prove::check_provable_on_nodes(&model.registered)?;
         if shared_location.is_some() && model.registered.epoch.is_some() {
             return Err(Failure::input(format!(
@@ -142,22 +137,39 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         if upstream_options.is_some() && model.registered.descriptor.generates() {
             super::upstream::check_supported(&model)?;
         }
-        let weights = if remote::select(remote.as_ref(), &model)?.is_some() {
-            if has_gpu {
-                out.note(&format!(
-                    "`{name}` generates on the cluster, not on --device"
-                ));
-            }
+        if remote::select(remote.as_ref(), &model)?.is_some() {
             cluster_model_ids.push(model.id);
-            unread_weights(&model)
-        } else {
-            let LoadedWeights { weights, offload } =
-                load_weights(out, &model, cache_bytes, &devices)?;
-            options
-                .accelerators
-                .extend(offload.map(|offload| (name_of(&model), offload)));
-            weights
+        }
+        folders.push(model);
+    }
+    let is_on_gpus = |model: &ModelFolder| {
+        has_gpu && LocalGpus::can_generate(model) && !cluster_model_ids.contains(&model.id)
+    };
+    let needs_gpus = |model: &&ModelFolder| proves_here || is_on_gpus(model);
+    let gpu_models: Vec<_> = folders.iter().filter(needs_gpus).cloned().collect();
+    let gpus = selection.start(out, home, &gpu_models, proves_here)?;
+    let gpu_model_ids: Vec<_> = (folders.iter().filter(|it| is_on_gpus(it)))
+        .map(|model| model.id)
+        .collect();
+    let mut models: Vec<ServedModel> = Vec::new();
+    for mut model in folders.iter().cloned() {
+        let weights = match &gpus {
+            _ if cluster_model_ids.contains(&model.id) => unread_weights(&model),
+            Some(gpus) if is_on_gpus(&model) => {
+                gpus.load(out, &model)?;
+                unread_weights(&model)
+            }
+            _ => {
+                // With `--prove requested`, most of generation's products would never be read.
+                if proves_here && config.prove == Prove::All {
+                    model = products::attach_for_server(model);
+                }
+                load_weights(out, &model, cache_bytes)?
+            }
         };
+        if has_gpu && !is_on_gpus(&model) {
+            note_other_place(out, &model, cluster_model_ids.contains(&model.id));
+        }
         if let Some(classifier) = ModelFiles::of(&model).classifier()? {
             options.classifiers.insert(name_of(&model), classifier);
         }
@@ -174,6 +186,17 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
                 .insert(model.name.clone(), sampling);
         }
         models.push(model);
+    }
+    if gpus.is_some() {
+        let generates = !gpu_model_ids.is_empty();
+        let work = match (generates, upstream_options.is_some(), proves_here) {
+            (false, ..) => "proves",
+            (true, false, true) => "generates and proves",
+            (true, false, false) => "generates",
+            (true, true, true) => "scores and proves",
+            (true, true, false) => "scores",
+        };
+        device::print_use(out, selection.count(), work);
     }
     if compresses {
         options.key_lists = compressing::key_lists(out, home, &models)?;
@@ -192,41 +215,51 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let max_delay_s = args.max_proof_delay.unwrap_or(settings.max_proof_delay_s);
     let max_delay = (max_delay_s > 0).then(|| Duration::from_secs(max_delay_s));
     let follows_fleet = args.max_proving.is_none();
-    let monitor = BacklogMonitor::new(&models, location.dialer(), follows_fleet, max_delay);
+    let proving_gpus = gpus.as_ref().filter(|_| proves_here);
+    let nodes =
+        proving_cluster.unwrap_or_else(|| ProvingNodes::local(home, proving_gpus, args.nodes));
+    let monitor = BacklogMonitor::new(&models, nodes.dialer.clone(), follows_fleet, max_delay);
     options.max_in_flight = follows_fleet.then_some(INITIAL_IN_FLIGHT as usize);
     options.metrics_listen = args.metrics_listen.or(configured_metrics);
     let max_proof_bytes = args.max_proof_bytes.unwrap_or(settings.max_proof_bytes);
     options.max_proof_bytes = (max_proof_bytes > 0).then_some(max_proof_bytes);
-    options.proving_cluster = location.dialer();
-    location.keep_credential_renewed();
-    let prover = BatchProver::new(home.clone(), location, config.mode)
-        .with_max_proving(args.max_proving.unwrap_or(MAX_IN_FLIGHT), &models);
+    options.proving_cluster.clone_from(&nodes.dialer);
+    let max_proving = args.max_proving.unwrap_or(MAX_IN_FLIGHT);
+    let prover = BatchProver::new(home, nodes, &folders, config.mode, max_proving)?;
     // With an upstream there is only one decoder.
-    let scoring_cluster = remote.as_ref().filter(|_| !cluster_model_ids.is_empty());
+    let scoring_gpus = gpus.as_ref().filter(|_| !gpu_model_ids.is_empty());
+    let scoring_cluster = (scoring_gpus.map(|gpus| &gpus.client))
+        .or(remote.as_ref().filter(|_| !cluster_model_ids.is_empty()));
     let generates_here = |model: &&ServedModel| {
         let registered = &model.registered;
         registered.descriptor.generates()
             && upstream_options.is_none()
             && !cluster_model_ids.contains(&registered.id())
+            && !gpu_model_ids.contains(&registered.id())
     };
     let workload = Workload {
         generating: models.iter().filter(generates_here).collect(),
         max_running: config.max_running,
-        provers: if proves_here { args.nodes } else { 0 },
-        devices: &devices,
+        provers: if proves_here && !has_gpu {
+            args.nodes
+        } else {
+            0
+        },
     };
     options.prefix_cache_bytes = workload.prefix_cache_bytes(args.prefix_cache_mb);
     for model in models.iter().filter(|_| config.max_tokens == 0) {
-        let tokens = workload.max_tokens(model, &options);
+        let tokens = workload.max_tokens(model);
         options
             .memory_tokens
             .insert(model.name.clone(), tokens.whole);
         (options.continued_memory_tokens).insert(model.name.clone(), tokens.continued);
     }
-    options.cluster = remote.as_ref().map(|remote| {
+    options.clusters.extend(remote.as_ref().map(|remote| {
         ClusterGeneration::new(remote.dialer(), cluster_model_ids)
             .with_draft(args.draft.source.clone())
-    });
+    }));
+    let on_gpus = |gpus: &LocalGpus| ClusterGeneration::new(gpus.client.dialer(), gpu_model_ids);
+    options.clusters.extend(gpus.as_ref().map(on_gpus));
     options.hidden_sampling = args.hidden_sampling.into();
     options.strict_parameters = args.strict_parameters;
     options.released_proofs = args.released_proofs;
@@ -279,7 +312,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
             .map(|(name, id)| json!({ "name": name, "model_id": id, "model_key": model_keys.get(id) }))
             .collect();
         out.json(
-            &json!({ "address": address, "models": models, "state": state, "key_file": key_file, "upstream": engine, "metrics": metrics, "shared": shared_url }),
+            &json!({ "address": address, "models": models, "state": state, "key_file": key_file, "upstream": engine, "metrics": metrics, "shared": shared_url, "gpus": selection.descriptions }),
         );
         out.field("API base URL", &address);
         out.field("web page", page);
@@ -302,7 +335,16 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         if let Some(key_file) = &key_file {
             out.field("encrypted to", key_file.display());
         }
-        stop_signal.await;
+        let outcome = match &gpus {
+            Some(gpus) => tokio::select! {
+                () = stop_signal => Ok(()),
+                lost = gpus.lost() => lost,
+            },
+            None => {
+                stop_signal.await;
+                Ok(())
+            }
+        };
         let unproved_count = endpoint.unproved();
         endpoint.stop().await;
         if unproved_count > 0 && shared_url.is_some() {
@@ -315,8 +357,39 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
                  them"
             ));
         }
-        Ok(())
+        outcome
     })
+}
+
+/// Returns the device that the arguments select, or `None` for the usable GPUs or else the CPU.
+fn requested_device(args: &EndpointArgs) -> Result<Option<DeviceChoice>, Failure> {
+    let gpu_only = args.device.gpu_only;
+    // A node of the cluster, or the upstream, may be using this machine's GPUs.
+    let leaves_gpus = args.coordinator.is_some() || args.upstream.is_given();
+    match args.device.device.as_deref() {
+        None | Some(AUTO_DEVICE) if gpu_only => Ok(Some(DeviceChoice::AllCards)),
+        None if leaves_gpus => Ok(Some(DeviceChoice::Cpu)),
+        None | Some(AUTO_DEVICE) => Ok(None),
+        Some(device) => {
+            let device = Some(device.to_owned());
+            device::parse_choice(&DeviceArgs { device, gpu_only }).map(Some)
+        }
+    }
+}
+
+/// Says where a model runs that does not run on the server's GPUs.
+fn note_other_place(out: &Out, model: &ModelFolder, is_on_cluster: bool) {
+    let name = name_of(model);
+    if is_on_cluster {
+        out.note(&format!(
+            "`{name}` generates on the cluster, not on --device"
+        ));
+    } else if model.registered.descriptor.generates() {
+        out.note(&format!(
+            "`{name}` has int8 weights, so it generates on the CPU; to generate on GPUs, register \
+             it with --weights int16"
+        ));
+    }
 }
 
 /// Returns the level that the flag or else the environment gives.
@@ -384,26 +457,18 @@ fn apply_flags(mut config: EndpointConfig, args: &EndpointArgs) -> EndpointConfi
     config
 }
 
-/// Returns the weights of a model that runs on a cluster. They are never read, and need not exist.
+/// Returns the weights of a model that runs on nodes. This process never reads them.
 pub(super) fn unread_weights(model: &ModelFolder) -> StoredModel {
     StoredModel::with_descriptor(&model.path, model.registered.descriptor.clone(), 0)
 }
 
-/// A model's checked weights, and the GPUs that hold them, if any do.
-pub(super) struct LoadedWeights {
-    pub(super) weights: StoredModel,
-    offload: Option<Offload<'static>>,
-}
-
-/// Reads and checks a model's weights. They go to the GPUs of `devices`, or else `cache_bytes` of
-/// them stay in memory.
+/// Reads and checks the weights of a model that runs on the CPU. `cache_bytes` of them stay in memory.
 pub(super) fn load_weights(
     out: &Out,
     model: &ModelFolder,
     cache_bytes: usize,
-    devices: &GenerationDevices,
-) -> Result<LoadedWeights, Failure> {
-    let weights = open_weights(out, model, cache_bytes, devices)?;
+) -> Result<StoredModel, Failure> {
+    let weights = open_weights(out, model, cache_bytes, &GenerationDevices::default())?;
     let spinner = out.spinner(format!("loading {}", name_of(model)));
     if *weights.descriptor() != model.registered.descriptor {
         return Err(Failure::input(format!(
@@ -411,11 +476,9 @@ pub(super) fn load_weights(
             model.path.display()
         )));
     }
-    let name = name_of(model);
-    let warn = move |text: &str| tracing::warn!(model = name, "{text}");
-    let offload = devices.load(&weights, cache_bytes, warn)?;
+    weights.check_and_pack()?;
     spinner.finish_and_clear();
-    Ok(LoadedWeights { weights, offload })
+    Ok(weights)
 }
 
 /// Combines a model's weights with the tokenizer, chat template and settings needed to serve it.

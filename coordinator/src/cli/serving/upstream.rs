@@ -72,6 +72,11 @@ impl From<EngineArg> for Engine {
 }
 
 impl UpstreamArgs {
+    /// Returns whether there is an upstream.
+    pub const fn is_given(&self) -> bool {
+        self.upstream.is_some()
+    }
+
     /// Returns the options for connecting, or `None` without `--upstream`.
     ///
     /// # Errors

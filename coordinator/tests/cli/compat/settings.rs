@@ -53,11 +53,16 @@ fn settings_of_every_release_are_the_defaults() {
     assert_is_default("coordinator", &CoordinatorConfig::default());
     assert_is_default("local", &LocalConfig::default());
     assert_is_default("relay", &RelayConfig::default());
-    let released_node = NodeConfig {
-        fetch_models_bytes: 64 << 30,
+    // The default device is now `auto`. A file that says `cpu` keeps the CPU.
+    let on_cpu = NodeConfig {
+        device: "cpu".to_owned(),
         ..NodeConfig::new("node")
     };
-    assert_is_default_but_for_limits("node", &NodeConfig::new("node"), &released_node);
+    let released_node = NodeConfig {
+        fetch_models_bytes: 64 << 30,
+        ..on_cpu.clone()
+    };
+    assert_is_default_but_for_limits("node", &on_cpu, &released_node);
     let released_serve = EndpointConfig {
         max_tokens: 1024,
         batch_tokens: 1024,

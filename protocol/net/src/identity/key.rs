@@ -7,7 +7,7 @@ use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PublicKeyData
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use zeroize::Zeroizing;
 
-use super::{Id, IdentityError, NodeKeyId, Token};
+use super::{Id, IdentityError, MachineSecret, NodeKeyId, Token};
 
 /// The DER of a P-256 key in PKCS #8 (RFC 5958 and RFC 5915) before its scalar, and between that and
 /// its uncompressed point.
@@ -17,16 +17,35 @@ const PKCS8_BEFORE_SCALAR: &[u8] =
 const PKCS8_BEFORE_POINT: &[u8] = b"\xa1\x44\x03\x42\x00";
 
 /// A key pair of a node or an administrator.
-pub struct NodeKey(KeyPair);
+pub struct NodeKey {
+    pair: KeyPair,
+    /// The machine as part of which the key asks to be admitted.
+    machine: Option<MachineSecret>,
+}
 
 impl NodeKey {
+    const fn new(pair: KeyPair) -> Self {
+        Self {
+            pair,
+            machine: None,
+        }
+    }
+
+    /// Makes the key's signing requests show this secret, so that all nodes of a machine take one use
+    /// of a token.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_machine(self, machine: Option<MachineSecret>) -> Self {
+        Self { machine, ..self }
+    }
+
     /// Generates a new key pair.
     ///
     /// # Errors
     /// [`IdentityError::Key`] when the system's random number generator fails.
     pub fn generate() -> Result<Self, IdentityError> {
         KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
-            .map(Self)
+            .map(Self::new)
             .map_err(|e| IdentityError::Key(e.to_string()))
     }
 
@@ -58,22 +77,23 @@ impl NodeKey {
         if key.algorithm() != &rcgen::PKCS_ECDSA_P256_SHA256 {
             return Err(IdentityError::Key("it is not a P-256 key".to_owned()));
         }
-        Ok(Self(key))
+        Ok(Self::new(key))
     }
 
     /// Returns the private key in PKCS #8 format. The bytes are secret.
     #[must_use]
     pub fn to_pkcs8(&self) -> Zeroizing<Vec<u8>> {
-        Zeroizing::new(self.0.serialize_der())
+        Zeroizing::new(self.pair.serialize_der())
     }
 
     /// Returns the id of the key's holder: BLAKE3 of the public key.
     #[must_use]
     pub fn id(&self) -> NodeKeyId {
-        Id(*blake3::hash(&self.0.subject_public_key_info()).as_bytes())
+        Id(*blake3::hash(&self.pair.subject_public_key_info()).as_bytes())
     }
 
-    /// Creates a certificate signing request (CSR). Only its public key and its signature matter.
+    /// Creates a certificate signing request (CSR). Only its public key, its signature and the
+    /// machine's secret matter.
     ///
     /// # Errors
     /// [`IdentityError::Key`].
@@ -83,8 +103,12 @@ impl NodeKey {
         params
             .distinguished_name
             .push(DnType::CommonName, self.id().to_string());
+        if let Some(machine) = &self.machine {
+            let subject = &mut params.distinguished_name;
+            subject.push(DnType::OrganizationalUnitName, machine.to_hex().as_str());
+        }
         let request = params
-            .serialize_request(&self.0)
+            .serialize_request(&self.pair)
             .map_err(|e| IdentityError::Key(e.to_string()))?;
         Ok(request.der().to_vec())
     }

@@ -10,6 +10,7 @@ mod files;
 mod id;
 mod join;
 mod key;
+mod machine;
 mod statement;
 mod store;
 mod survey;
@@ -27,6 +28,8 @@ pub use join::{
     renew, send_request, send_request_within,
 };
 pub use key::NodeKey;
+#[doc(hidden)]
+pub use machine::MachineSecret;
 pub use statement::JoinStatement;
 pub use store::{Identity, IdentityStore};
 pub use survey::{MIN_MTU, Survey, survey, survey_using};

@@ -63,6 +63,19 @@ impl Client {
     }
 }
 
+impl Clone for Client {
+    fn clone(&self) -> Self {
+        Self {
+            identity: ClientIdentity {
+                certificate: self.identity.certificate.clone(),
+                key: self.identity.key.clone(),
+            },
+            addresses: self.addresses.clone(),
+            file: self.file.clone(),
+        }
+    }
+}
+
 impl From<&Credential> for Client {
     fn from(credential: &Credential) -> Self {
         Self {

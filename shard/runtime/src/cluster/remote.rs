@@ -81,6 +81,17 @@ impl ClusterClient {
         }))
     }
 
+    /// Creates a handle for nodes that generate all completions, and that `dialer` reaches.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_dialer(dialer: Dialer) -> Self {
+        Self {
+            dialer,
+            draft: DraftSource::default(),
+            generate_on: GenerateOn::Cluster,
+        }
+    }
+
     /// Selects the drafts for speculative decoding.
     #[must_use]
     pub fn with_draft(self, draft: DraftSource) -> Self {
@@ -410,11 +421,7 @@ pub fn open_by_id(
     if let Some(model) = home.names().into_iter().find_map(open) {
         return Ok(model);
     }
-    let remote = ClusterClient {
-        dialer,
-        draft: DraftSource::default(),
-        generate_on: GenerateOn::default(),
-    };
+    let remote = ClusterClient::with_dialer(dialer);
     // The name becomes that of a folder.
     match name.filter(|name| catalog::is_valid_name(name)) {
         Some(name) => remote.fetch(host, home, name, id),

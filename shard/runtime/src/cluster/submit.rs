@@ -5,29 +5,19 @@ use crate::error::{ClusterError, Error, RequestError};
 use crate::host::Host;
 use crate::models::home::HomeFolder;
 use crate::models::model_folder::ModelFolder;
-use crate::proving::chain_job::{ChainJob, ChainSummary};
 use crate::proving::group_job::GroupJobSpec;
 use crate::proving::job_bytes::{JobSpec, items_per_kind};
-use crate::proving::prove::{ProofWithCost, accept_from_cluster};
+use crate::proving::nodes::Nodes;
 use obelysk_net::CoordinatorAddress;
 use obelysk_net::identity::Id;
 use obelysk_net::service::{Dialer, jobs, supply};
-use obelysk_net::submit::{JobResult, Submitter, Update, submission_key, submit_or_join};
+use obelysk_net::submit::{JobResult, Submitter, Update, submission_key, submit, submit_or_join};
 use obelysk_protocol::wire::Event;
 use std::path::Path;
 use std::time::Duration;
 
 /// Time allowed for a connection close to reach the peer.
 const CLOSE_DELAY: Duration = Duration::from_millis(300);
-
-/// The result of a job that its submitter waited for.
-#[non_exhaustive]
-pub struct ProvedJob {
-    /// The job's id.
-    pub job: Id<32>,
-    /// Its verified proof.
-    pub proved: ProofWithCost,
-}
 
 /// A job that the cluster has accepted, and that continues without its submitter.
 #[derive(Debug, Clone)]
@@ -39,10 +29,12 @@ pub struct DetachedJob {
     pub joined: bool,
 }
 
-/// A coordinator's address, and the credential with which jobs are submitted there.
+/// A coordinator's address, and the credential and name with which jobs are submitted there.
 pub struct JobClient {
     address: CoordinatorAddress,
     credential: Option<Client>,
+    name: String,
+    joins_jobs: bool,
 }
 
 impl JobClient {
@@ -56,7 +48,32 @@ impl JobClient {
         Ok(Self {
             address,
             credential,
+            name: String::new(),
+            joins_jobs: true,
         })
+    }
+
+    /// Returns the same client under the name that a program gives the coordinator.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn named(&self, name: impl Into<String>) -> Self {
+        Self {
+            address: self.address.clone(),
+            credential: self.credential.clone(),
+            name: name.into(),
+            joins_jobs: self.joins_jobs,
+        }
+    }
+
+    /// Opens a new job for each submission. Otherwise one joins the credential's equal job, if that is
+    /// in progress or nobody has received its proof. A server's users could tell that from its time.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_joining(self) -> Self {
+        Self {
+            joins_jobs: false,
+            ..self
+        }
     }
 
     /// Returns the coordinator's address.
@@ -64,119 +81,30 @@ impl JobClient {
         &self.address
     }
 
-    /// Returns a dialer that opens service streams to the cluster's leader.
-    pub fn dialer(&self) -> Dialer {
-        self.submitter("", 0).dialer(&self.address)
+    /// Returns the file of the credential, if there is one.
+    #[doc(hidden)]
+    pub fn credential_file(&self) -> Option<&Path> {
+        self.credential.as_ref()?.file.as_deref()
     }
 
-    fn submitter<'a>(&'a self, name: &'a str, priority: u8) -> Submitter<'a> {
-        let credential = self.credential.as_ref();
+    /// Returns a dialer that opens service streams to the cluster's leader.
+    pub fn dialer(&self) -> Dialer {
+        let dialer = self
+            .submitter(self.credential.as_ref(), 0)
+            .dialer(&self.address);
+        dialer.with_credential_file(self.credential_file().map(Path::to_owned))
+    }
+
+    fn submitter<'a>(&'a self, credential: Option<&'a Client>, priority: u8) -> Submitter<'a> {
         Submitter {
-            name,
+            name: &self.name,
             identity: credential.map(|client| &client.identity),
             others: credential.map_or(&[], |client| &client.addresses),
             priority,
         }
     }
 
-    /// Like [`Self::run`], without the job's id.
-    ///
-    /// # Errors
-    /// As [`Self::run`].
-    pub fn prove(
-        &self,
-        host: &dyn Host,
-        model: &ModelFolder,
-        spec: &JobSpec,
-        name: &str,
-        priority: u8,
-    ) -> Result<ProofWithCost, Error> {
-        Ok(self.run(host, model, spec, name, priority)?.proved)
-    }
-
-    /// Submits a job under the client name `name`, waits for its proof, and verifies it. If this
-    /// credential has an equal job in progress, or one whose proof nobody received, it joins that.
-    ///
-    /// # Errors
-    /// [`Error::Cluster`] if the job fails or is interrupted, or its proof is faulty.
-    pub fn run(
-        &self,
-        host: &dyn Host,
-        model: &ModelFolder,
-        spec: &JobSpec,
-        name: &str,
-        priority: u8,
-    ) -> Result<ProvedJob, Error> {
-        let result = self.wait_for(host, model, &spec.clone().into(), name, priority)?;
-        Ok(ProvedJob {
-            job: Id(result.job),
-            proved: accept_from_cluster(model, spec, result)?,
-        })
-    }
-
-    /// Like [`Self::run`], for a continued proof. Each of its links is a job.
-    ///
-    /// # Errors
-    /// As [`Self::run`], and [`RequestError::NotContinuable`] if a member of the cluster is too old.
-    #[doc(hidden)]
-    pub fn run_chain(
-        &self,
-        host: &dyn Host,
-        model: &ModelFolder,
-        chain: &ChainJob,
-        name: &str,
-        priority: u8,
-    ) -> Result<(ProofWithCost, ChainSummary), Error> {
-        chain.prove_on_nodes(model, self.link_memory(model)?, |link| {
-            self.wait_for(host, model, link, name, priority)
-        })
-    }
-
-    /// Returns the memory to which the cluster's links of this model are cut.
-    ///
-    /// # Errors
-    /// [`Error::Cluster`] if no leader answers, and [`RequestError::NotContinuable`] if a member of the
-    /// cluster is too old.
-    #[doc(hidden)]
-    pub fn link_memory(&self, model: &ModelFolder) -> Result<u64, Error> {
-        let answer = block_on(supply::link_memory(&mut self.dialer(), model.id))?;
-        let memory = answer.map_err(ClusterError::Service)?;
-        Ok(memory.map_err(RequestError::NotContinuable)?)
-    }
-
-    /// Submits or joins a job, and waits for its result.
-    fn wait_for(
-        &self,
-        host: &dyn Host,
-        model: &ModelFolder,
-        job: &GroupJobSpec,
-        name: &str,
-        priority: u8,
-    ) -> Result<JobResult, Error> {
-        let submitter = self.submitter(name, priority);
-        let bytes = job.encode();
-        let spec = &job.own;
-        let mut on_event = host.watch_job(items_per_kind(&model.registered, spec.input().tokens()));
-        let on_update = move |update: Update<'_>| match update {
-            Update::Accepted { job, joined } => on_event(&acceptance(job, joined)),
-            Update::Event(event) => on_event(event),
-            _ => {}
-        };
-        let result = block_on(async {
-            tokio::select! {
-                result = submit_or_join(submitter, &self.address, &bytes, spec.model, on_update) => {
-                    return result.map_err(ClusterError::Submit);
-                }
-                () = host.interrupted() => {}
-            }
-            // Closing the connection cancels the job, so the close must reach the coordinator.
-            tokio::time::sleep(CLOSE_DELAY).await;
-            Err(ClusterError::Interrupted)
-        })?;
-        Ok(result?)
-    }
-
-    /// Submits or joins a job as [`Self::run`] does, but returns as soon as it is durable.
+    /// Submits or joins a job, and returns as soon as it is durable.
     ///
     /// # Errors
     /// [`Error::Cluster`] if the coordinator cannot be reached, or refuses the job.
@@ -184,10 +112,9 @@ impl JobClient {
         &self,
         host: &dyn Host,
         spec: &JobSpec,
-        name: &str,
         priority: u8,
     ) -> Result<DetachedJob, Error> {
-        let name = self.submitter(name, priority).wire_name();
+        let name = self.submitter(None, priority).wire_name();
         let bytes = spec.encode();
         let mut dialer = self.dialer();
         let submitted = block_on(async {
@@ -201,6 +128,51 @@ impl JobClient {
             })
         })?;
         Ok(submitted?)
+    }
+}
+
+impl Nodes for JobClient {
+    fn link_memory(&self, model: &ModelFolder) -> Result<u64, Error> {
+        let answer = block_on(supply::link_memory(&mut self.dialer(), model.id))?;
+        let memory = answer.map_err(ClusterError::Service)?;
+        Ok(memory.map_err(RequestError::NotContinuable)?)
+    }
+
+    fn run(
+        &self,
+        host: &dyn Host,
+        model: &ModelFolder,
+        job: &GroupJobSpec,
+        priority: u8,
+    ) -> Result<JobResult, Error> {
+        // A program that runs for long outlives the credential that it started with.
+        let credential = self.credential.as_ref();
+        let current = credential.and_then(|client| client.reread(&self.address));
+        let submitter = self.submitter(current.as_ref().or(credential), priority);
+        let bytes = job.encode();
+        let spec = &job.own;
+        let mut on_event = host.watch_job(items_per_kind(&model.registered, spec.input().tokens()));
+        let submitted = async {
+            if !self.joins_jobs {
+                return submit(submitter, &self.address, &bytes, spec.model, on_event).await;
+            }
+            let on_update = move |update: Update<'_>| match update {
+                Update::Accepted { job, joined } => on_event(&acceptance(job, joined)),
+                Update::Event(event) => on_event(event),
+                _ => {}
+            };
+            submit_or_join(submitter, &self.address, &bytes, spec.model, on_update).await
+        };
+        let result = block_on(async {
+            tokio::select! {
+                result = submitted => return result.map_err(ClusterError::Submit),
+                () = host.interrupted() => {}
+            }
+            // Closing the connection cancels the job, so the close must reach the coordinator.
+            tokio::time::sleep(CLOSE_DELAY).await;
+            Err(ClusterError::Interrupted)
+        })?;
+        Ok(result?)
     }
 }
 

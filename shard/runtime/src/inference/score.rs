@@ -1,4 +1,4 @@
-//! Measures completions, on the CPU or on a cluster, and checks that a proof can state the result.
+//! Measures completions, on the CPU, on GPUs or on a cluster, and checks that a proof can state the result.
 
 use super::generate::{Tokens, open_weights};
 use super::generation_devices::GenerationDevices;
@@ -8,13 +8,20 @@ use crate::cluster::remote::{self, ClusterClient};
 use crate::error::{Error, RequestError};
 use crate::host::Host;
 use crate::models::model_folder::ModelFolder;
+use obelysk_model::WeightSource;
 use obelysk_model::infer::InferError;
-use obelysk_model::infer::int16::score::{GivenCompletion, Measured, ScoreError, measure};
+use obelysk_model::infer::int16::accelerator::Offload;
+use obelysk_model::infer::int16::score::{GivenCompletion, Measured, ScoreError};
+use obelysk_model::infer::int16::stage::{Chunk, Stage};
 use obelysk_model::infer::products::Repeated;
-use obelysk_model::{StoredModel, WeightSource};
 use obelysk_protocol::circuit::decoding::{Decoding, DecodingError};
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::lists::{self, ListsError, SequenceLists};
 use obelysk_protocol::verifier::CompletionScore;
+use std::sync::mpsc;
+
+/// The model reads this many rows at a time, which bounds its activations.
+const ROWS_PER_PASS: usize = 512;
 
 /// Completions with what was measured about each.
 #[derive(Clone, Debug, Default)]
@@ -31,6 +38,20 @@ pub struct MeasuredBatch {
 pub(super) struct ListsAndScore {
     pub lists: SequenceLists,
     pub score: CompletionScore,
+}
+
+impl ListsAndScore {
+    /// Adds a completion's masks to its other lists, and derives its score from them.
+    fn new(
+        descriptor: &Descriptor,
+        given: &GivenCompletion,
+        lists: SequenceLists,
+    ) -> Result<Self, ScoreError> {
+        if long_masks::exceed_one_proof(given) {
+            return long_masks::state(descriptor, given, lists);
+        }
+        Measured::from_lists(descriptor, given, lists).map(Into::into)
+    }
 }
 
 impl From<Measured> for ListsAndScore {
@@ -56,12 +77,7 @@ impl MeasuredBatch {
     #[doc(hidden)]
     pub fn of_masks(model: &ModelFolder, own: &[GivenCompletion]) -> Result<Self, Error> {
         let descriptor = &model.registered.descriptor;
-        let state = |own: &GivenCompletion| {
-            if long_masks::exceed_one_proof(own) {
-                return long_masks::state(descriptor, own, SequenceLists::default());
-            }
-            Measured::from_lists(descriptor, own, SequenceLists::default()).map(Into::into)
-        };
+        let state = |own| ListsAndScore::new(descriptor, own, SequenceLists::default());
         let results: Result<Vec<ListsAndScore>, ScoreError> = own.iter().map(state).collect();
         Ok(Self::new(own, results?))
     }
@@ -117,9 +133,61 @@ pub fn require_decoding(
     Ok(())
 }
 
-fn open(host: &dyn Host, model: &ModelFolder) -> Result<StoredModel, Error> {
-    let cpu = GenerationDevices::dedicated(Vec::new(), false);
-    open_weights(host, model, remote::generation_cache_bytes(), &cpu)
+/// Runs the model over a completion, on the accelerator of `offload` if there is one.
+fn measure(
+    descriptor: &Descriptor,
+    weights: &dyn WeightSource,
+    offload: Option<Offload<'static>>,
+    given: &GivenCompletion,
+) -> Result<ListsAndScore, Error> {
+    let (model, _) = lists::check_descriptor(descriptor).map_err(ScoreError::from)?;
+    // Only this inference's products are in the cache.
+    let source = Repeated::new(&weights);
+    let segments = 0..model.layers.len() + 2;
+    let mut stage = Stage::with_offload(model, segments, offload)?.saving_only(model, &[]);
+    let mut rows: Vec<i32> = given.ids().into_iter().map(u32::cast_signed).collect();
+    // The last token is predicted but never read.
+    rows.pop();
+    for (pass, ids) in rows.chunks(ROWS_PER_PASS).enumerate() {
+        let chunk = Chunk::new(0, pass * ROWS_PER_PASS, ids).repeated(true);
+        stage.try_run(model, &source, &[chunk], &|| ())?;
+    }
+    let tokens = 0..given.sequence().completion as usize;
+    let lists = stage.score(model, &source, 0, given, tokens, &|| ())?;
+    Ok(ListsAndScore::new(descriptor, given, lists)?)
+}
+
+/// Measures completions on this machine, with a progress bar.
+fn measure_here(
+    host: &dyn Host,
+    model: &ModelFolder,
+    given: &[GivenCompletion],
+    devices: &GenerationDevices,
+) -> Result<Vec<ListsAndScore>, Error> {
+    let cache_bytes = remote::generation_cache_bytes();
+    let weights = open_weights(host, model, cache_bytes, devices)?;
+    // A stage owns the callback for its GPU's failure, so that cannot borrow the host.
+    let (sender, notes) = mpsc::channel();
+    let note = move |text: &str| _ = sender.send(text.to_owned());
+    let offload = match devices.gpus() {
+        [] => None,
+        _ => devices.load(&weights, cache_bytes, note)?,
+    };
+    notes.try_iter().for_each(|text| host.note(&text));
+    let bar = host.bar(given.len(), "scoring");
+    let measure = |given| {
+        let result = measure(
+            &model.registered.descriptor,
+            &weights,
+            offload.clone(),
+            given,
+        );
+        notes.try_iter().for_each(|text| bar.note(&text));
+        result.inspect(|_| bar.inc(1))
+    };
+    let results = given.iter().map(measure).collect();
+    bar.finish();
+    results
 }
 
 /// Measures completions on a cluster, with a progress bar. An inner error concerns only its
@@ -139,13 +207,14 @@ pub fn measure_on_cluster(
     outcome?
 }
 
-/// Measures completions where [`remote::select_for_scoring`] puts the model. All of them are
-/// checked first.
+/// Measures completions on the nodes of `remote` if [`remote::select_for_scoring`] chooses them, and
+/// otherwise on `devices`. All of them are checked first.
 pub fn measure_all(
     host: &dyn Host,
     model: &ModelFolder,
     given: &[GivenCompletion],
     remote: Option<&ClusterClient>,
+    devices: &GenerationDevices,
 ) -> Result<MeasuredBatch, Error> {
     let descriptor = &model.registered.descriptor;
     require_lists(model)?;
@@ -153,29 +222,12 @@ pub fn measure_all(
         given.check(descriptor)?;
         require_decoding(model, given.decoding(), !given.masks().is_empty())?;
     }
-    let remote = remote::select_for_scoring(remote, model)?;
-    let results: Result<Vec<ListsAndScore>, ScoreError> = match remote {
+    let results = match remote::select_for_scoring(remote, model)? {
         Some(remote) => measure_on_cluster(host, model, given, remote)?
             .into_iter()
             .map(|result| result.map(Into::into))
-            .collect(),
-        None => {
-            let weights: &dyn WeightSource = &open(host, model)?;
-            let bar = host.bar(given.len(), "scoring");
-            // Only this inference's products are in the cache.
-            let source = Repeated::new(&weights);
-            let measure = |given: &GivenCompletion| {
-                let result = if long_masks::exceed_one_proof(given) {
-                    long_masks::measure(descriptor, &source, given)
-                } else {
-                    measure(descriptor, &source, given).map(Into::into)
-                };
-                result.inspect(|_| bar.inc(1))
-            };
-            let results = given.iter().map(measure).collect();
-            bar.finish();
-            results
-        }
+            .collect::<Result<_, _>>()?,
+        None => measure_here(host, model, given, devices)?,
     };
-    Ok(MeasuredBatch::new(given, results?))
+    Ok(MeasuredBatch::new(given, results))
 }

@@ -4,9 +4,9 @@
 use super::admission::admit_registered;
 use super::chain::{self, Answer, Chain, LinkLimits, TextState, VerifiedChain};
 use super::gpu_fault;
-use super::group_job::GroupJobSpec;
 use super::job_bytes::JobSpec;
 use super::local_prover::Prover;
+use super::nodes::Nodes;
 use super::prove::{DevicePlan, PhaseTime, ProofWithCost, Stopwatch, clear_products, on_devices};
 use crate::error::{Error, RequestError};
 use crate::host::Host;
@@ -14,7 +14,6 @@ use crate::inference::score::MeasuredBatch;
 use crate::models::model_folder::ModelFolder;
 use obelysk_cuda::Device as _;
 use obelysk_model::infer::InferError;
-use obelysk_net::submit::JobResult;
 use obelysk_protocol::circuit::{PublicInput, Sequence, lists};
 use obelysk_protocol::verifier::Checkpoint;
 
@@ -42,12 +41,6 @@ pub enum Conflict {
          --continue and --continuable"
     )]
     HiddenText,
-    /// A ban on the CPU.
-    #[error(
-        "the witness of a continued proof is computed on the CPU before the GPU proves it: remove \
-         --gpu-only"
-    )]
-    GpuOnly,
     /// A proof for a contract.
     #[error(
         "a contract cannot verify continued proofs: remove --for, or prove the whole text without \
@@ -113,7 +106,7 @@ impl ChainJob {
     /// Creates the job that proves this answer, in links of at most `max_link_rows` new rows.
     ///
     /// # Errors
-    /// As [`check`] and [`Chain::plan`]; also fails for a batch, and for a registration that is too weak.
+    /// As [`check`] and [`Chain::plan`]; also fails for a batch.
     pub fn new(
         model: &ModelFolder,
         measured: &MeasuredBatch,
@@ -147,15 +140,6 @@ impl ChainJob {
             max_link_rows,
         };
         job.plan(model, chain::default_limits())?;
-        // A registration that is too weak for the shortest text is too weak for every link.
-        let shortest = JobSpec {
-            model: model.id,
-            mode: model.registered.default_mode() as u8,
-            ids: vec![0, 0],
-            sequences: vec![Sequence::greedy(1, 1)],
-            permit: None,
-        };
-        admit_registered(&model.registered, &shortest)?;
         Ok(job)
     }
 
@@ -200,27 +184,30 @@ impl ChainJob {
         (proof.proved, summary)
     }
 
-    /// Proves the answer on nodes that have this much memory, and verifies the result. `run` proves one
-    /// link.
+    /// Proves each link as a job of `nodes`, and verifies the result.
     ///
     /// # Errors
-    /// As [`Chain::plan`], `run` and [`Chain::accept`].
+    /// As [`Chain::plan`], [`Nodes::run`] and [`Chain::accept`].
     pub fn prove_on_nodes(
         &self,
+        host: &dyn Host,
         model: &ModelFolder,
-        node_memory_bytes: u64,
-        mut run: impl FnMut(&GroupJobSpec) -> Result<JobResult, Error>,
+        nodes: &dyn Nodes,
+        priority: u8,
     ) -> Result<(ProofWithCost, ChainSummary), Error> {
-        let chain = self.plan(model, chain::node_limits(node_memory_bytes))?;
-        let result = chain.run_jobs(|_, link| run(link))?;
+        let chain = self.plan(model, chain::node_limits(nodes.link_memory(model)?))?;
+        let result = chain.run_jobs(|index, link| {
+            host.start_link(index, chain.links().len());
+            nodes.run(host, model, link, priority)
+        })?;
         Ok(self.summarize(&chain, chain.accept(result)?))
     }
 
     /// Proves the answer in this process, verifies the result, and retains its state.
     ///
     /// # Errors
-    /// As [`Chain::prove_in_process`]; also fails if the weights cannot be loaded, or do not give the
-    /// parent's checkpoint.
+    /// As [`Chain::prove_in_process`]; also fails if the registration is too weak, or if the weights
+    /// cannot be loaded or do not give the parent's checkpoint.
     pub fn prove(
         &self,
         host: &dyn Host,
@@ -228,6 +215,16 @@ impl ChainJob {
         devices: DevicePlan,
         retained: &mut RetainedStates,
     ) -> Result<(ProofWithCost, ChainSummary), Error> {
+        // A registration that is too weak for the shortest text is too weak for every link. On nodes,
+        // the coordinator checks that.
+        let shortest = JobSpec {
+            model: model.id,
+            mode: model.registered.default_mode() as u8,
+            ids: vec![0, 0],
+            sequences: vec![Sequence::greedy(1, 1)],
+            permit: None,
+        };
+        admit_registered(&model.registered, &shortest)?;
         let chain = self.plan(model, limits_on(&devices))?;
         let parent_id = self.parent.as_ref().map(Checkpoint::id);
         let states = &mut retained.0;

@@ -14,7 +14,7 @@ use std::str::FromStr;
 /// The environment variable that sets the memory budget of each GPU, in bytes.
 const MEMORY_VARIABLE: &str = "OBELYSK_GPU_MEMORY_BYTES";
 
-/// A device selection, parsed from `cpu`, `cuda:0`, `cuda:0,1` or `cuda:all`.
+/// A device selection, parsed from `cpu`, `cuda:0`, `cuda:0,1`, or `cuda` or `cuda:all` for all GPUs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum DeviceChoice {
     /// The CPU only.
@@ -32,7 +32,7 @@ impl FromStr for DeviceChoice {
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
             "cpu" => return Ok(Self::Cpu),
-            "cuda:all" => return Ok(Self::AllCards),
+            "cuda" | "cuda:all" => return Ok(Self::AllCards),
             _ => {}
         }
         let indices = text.strip_prefix("cuda:").and_then(|all| {
@@ -42,7 +42,7 @@ impl FromStr for DeviceChoice {
         });
         let are_distinct =
             |indices: &Vec<usize>| indices.iter().collect::<BTreeSet<_>>().len() == indices.len();
-        let remedy = "use cpu, cuda:0 for the first GPU, cuda:0,1 for two, or cuda:all";
+        let remedy = "use cpu, cuda for all GPUs, cuda:0 for the first, or cuda:0,1 for two";
         indices
             .filter(are_distinct)
             .map(Self::Cuda)

@@ -58,11 +58,9 @@ pub(super) fn diagnose(
     }
 }
 
-/// Like [`diagnose`], for a continued proof. The CPU computes its witness, so a rejected input stands.
+/// Like [`diagnose`], for a continued proof. Its tokens were generated or measured before, so the GPU is
+/// the suspect. If the input is at fault after all, the CPU rejects it when it takes over.
 pub(super) fn diagnose_link(error: Error, gpus: &str) -> Error {
-    if rejects_input(&error) {
-        return error;
-    }
     diagnose(error, gpus, || Ok(()))
 }
 

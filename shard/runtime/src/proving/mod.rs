@@ -19,5 +19,7 @@ pub mod job_bytes;
 pub mod links;
 pub mod local_prover;
 #[doc(hidden)]
+pub mod nodes;
+#[doc(hidden)]
 pub mod prices;
 pub mod prove;

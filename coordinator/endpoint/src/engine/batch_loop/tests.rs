@@ -30,7 +30,6 @@ async fn a_blocked_mask_delays_only_its_own_completion() {
     obelysk_model::store::save(&model, folder.path()).unwrap();
     let thread = ModelThread::start(LocalGeneration {
         weights: Arc::new(StoredModel::open(folder.path(), usize::MAX).unwrap()),
-        offload: None,
         end_tokens: Vec::new(),
         max_running: 2,
         prefix_cache_bytes: 0,

@@ -85,12 +85,13 @@ impl Deployment {
         let replica = &mut self.replicas[index];
         let cached = replica.longest_prefix(account.owner, &prompt);
         let draft = listener.draft_source(&prompt);
+        let reports_cached = !listener.has_started && prompt.scoring.is_none();
         let sequence = replica.start(account, prompt, listener.client.end_tokens.clone());
         replica.set_draft_source(sequence, draft);
         if let Some(cached) = cached {
             replica.copy_rows(cached, sequence);
             self.send_fork(index, cached, sequence, hosts);
-            if !listener.has_started {
+            if reports_cached {
                 listener.send(Update::Cached {
                     prompt: listener.index,
                     tokens: cached.rows,

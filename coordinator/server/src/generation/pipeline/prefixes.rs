@@ -22,15 +22,23 @@ impl Sequence {
 impl Pipeline {
     /// Returns the longest prefix of a prompt that has passed every stage in a sequence of the same
     /// credential and scope. The last token is left out, because the head needs a pass with its row.
+    /// A text that is scored can start only from its own generation.
     pub(in crate::generation) fn longest_prefix(
         &self,
         owner: Owner,
         prompt: &Prompt,
     ) -> Option<Prefix> {
-        let scope = prompt.cache_scope;
-        if scope.is_none() || !self.can_fork || prompt.scoring.is_some() {
+        if !self.can_fork {
             return None;
         }
+        if let Some(scoring) = prompt.scoring {
+            // The prompt's last row predicts token 0 of the completion, so it must reach the head again.
+            let rows = (prompt.ids.len() + scoring.done).saturating_sub(1);
+            let is_usable = |_: &u64| scoring.is_repeat && rows >= MIN_CHUNK_ROWS;
+            let generated = self.find_run(owner, prompt).filter(is_usable)?;
+            return Some(Prefix::new(generated, rows));
+        }
+        let scope = Some(prompt.cache_scope?);
         let text = [prompt.ids.as_slice(), &prompt.completion].concat();
         let (_, reusable) = text.split_last()?;
         let shared = |(number, sequence): (&u64, &Sequence)| {

@@ -16,7 +16,8 @@ use obelysk_cuda::CudaBackend;
 use obelysk_cuda::gpu::Gpu;
 use obelysk_cuda::groups::{form_group, partition};
 use obelysk_model::infer::products::ProductCache;
-use obelysk_node::error::NodeError;
+use obelysk_node::error::{NodeError, TransportError};
+use obelysk_node::identity::{IdentityError, MachineSecret};
 use obelysk_node::model_cache::{ModelStorage, merge_cache};
 use obelysk_node::resources::ProcessResources;
 use obelysk_node::suites::ModelEngine;
@@ -88,6 +89,13 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
     } else {
         IdentityStore::folder(&folder)?
     };
+    config.machine = match &token {
+        Some(token) if config.identity_from_token => {
+            Some(MachineSecret::from_token(token, &config.name))
+        }
+        Some(_) => Some(MachineSecret::of_store(&first_store)?),
+        None => None,
+    };
     // A node that is allowed to download models can start without any.
     let mut models = if config.fetch_models_bytes > 0
         && args.model.is_empty()
@@ -124,7 +132,8 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
         let attach = |model: ModelFolder| model.with_products(Some(products.clone()));
         models = models.into_iter().map(attach).collect();
     }
-    let gpus = device::open(home, &config.device()?)?;
+    let requested = config.device()?;
+    let gpus = device::open_usable(out, home, requested.as_ref())?.gpus;
     let count = gpus.len();
     if split > count.max(1) {
         return Err(RequestError::TooFewGpus {
@@ -149,6 +158,7 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
         // Each group of `--split` has links of its own. Generation connects the GPUs by itself.
         device::connect_gpus(out, gpus);
     }
+    device::print_use(out, count, "generates and proves");
     models.iter().for_each(|model| {
         out.field(
             "offers",
@@ -182,6 +192,8 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
         models: &models,
         cache_folder: may_fetch.then(|| folder.join(MODELS_FOLDER)),
         stage_bytes: args.stage_bytes.unwrap_or(usize::MAX),
+        proves: !args.without_proving,
+        needs_all_nodes: requested.is_some(),
     };
     let nodes = process.start_nodes(stores, groups.into_iter().filter_map(form_group))?;
     // Report a node's failure in preference to the exit reasons of nodes that were merely stopped.
@@ -200,6 +212,8 @@ struct LocalNode {
     member: ProcessMember,
     store: IdentityStore,
     engine: Arc<dyn ModelEngine>,
+    /// Whether the others go on if the cluster does not admit this node.
+    is_optional: bool,
 }
 
 /// The settings and resources that the nodes of this process share.
@@ -210,6 +224,9 @@ struct Process<'a> {
     /// `None` if the nodes download no models.
     cache_folder: Option<PathBuf>,
     stage_bytes: usize,
+    proves: bool,
+    /// Whether the user has named the GPUs.
+    needs_all_nodes: bool,
 }
 
 impl Process<'_> {
@@ -243,6 +260,9 @@ impl Process<'_> {
             stages = stages.with_gpus_of(&engine, config.gpu_only);
             engines.push(engine);
         }
+        if !self.proves {
+            stages = stages.without_proving();
+        }
         let memory_bytes = machine::memory().total / engines.len() as u64;
         let warnings = self
             .models
@@ -258,7 +278,10 @@ impl Process<'_> {
             .zip(stores)
             .zip(engines);
         Ok(nodes
-            .map(|((member, store), engine)| LocalNode {
+            .enumerate()
+            .map(|(index, ((member, store), engine))| LocalNode {
+                // The machine may have joined with fewer GPUs, and its token may have expired since.
+                is_optional: index > 0 && !self.needs_all_nodes && matches!(store.load(), Ok(None)),
                 member,
                 store,
                 engine,
@@ -310,6 +333,7 @@ async fn serve_all(
         member,
         store,
         engine,
+        is_optional,
     } in nodes
     {
         let mut stop_receiver = stop_receiver.clone();
@@ -323,12 +347,22 @@ async fn serve_all(
         };
         let name = member.name().to_owned();
         let exit = Node::serve_as_member(member, store, token.clone(), engine, stop);
-        running.spawn(async move { (name, exit.await) });
+        running.spawn(async move { (name, is_optional, exit.await) });
     }
     let has_several_nodes = running.len() > 1;
     let mut outcomes = Vec::new();
     while let Some(joined) = running.join_next().await {
-        let (name, exit) = joined.unwrap_or_else(|panic| resume_unwind(panic.into_panic()));
+        let (name, is_optional, exit) =
+            joined.unwrap_or_else(|panic| resume_unwind(panic.into_panic()));
+        if let Err(error) = &exit
+            && is_optional
+            && is_not_admitted(error)
+        {
+            out.warn_on_stderr(&format!(
+                "{name} needs a valid token, and the other nodes go on without its GPU: {error}"
+            ));
+            continue;
+        }
         let is_banned = exit.as_ref().is_err_and(is_ban);
         let outcome = exit.map_err(node_failure).and_then(describe_exit);
         if let Err(failure) = &outcome
@@ -348,6 +382,16 @@ async fn serve_all(
         outcomes.push(outcome);
     }
     outcomes
+}
+
+/// Returns whether a node has no token, or the cluster has refused it.
+fn is_not_admitted(error: &NodeError) -> bool {
+    let is_missing_or_refused = matches!(
+        error,
+        NodeError::Identity(IdentityError::None { .. })
+            | NodeError::Transport(TransportError::Refused { .. })
+    );
+    is_missing_or_refused && !is_ban(error)
 }
 
 fn node_failure(error: NodeError) -> Failure {

@@ -12,10 +12,12 @@ mod runner;
 mod verdict;
 
 use super::args::{AuditArgs, AuditCommand, Randomness};
+use super::gpus::GpuSelection;
 use super::randomness::{self, SignatureSource};
 use super::serve::state_folder;
 use super::stores::{self, ClusterSelection, ReportSize, StorageManifest, Stores};
 use super::{audit_check, log_key};
+use crate::cli::common::device;
 use crate::cli::common::encryption::{self, Recipients, encrypt_bytes};
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{Home, name_of, write_atomic};
@@ -46,6 +48,8 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
         return audit_check::run(out, home, args);
     }
     let missing_argument = |what: &str| Failure::input(format!("give {what}"));
+    let device = device::parse_choice(&args.device)?;
+    let selection = GpuSelection::test(out, home, Some(&device), args.device.gpu_only)?;
     let remote = ClusterClient::new(
         home,
         args.coordinator.as_deref(),
@@ -150,6 +154,14 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
     if !stores.is_empty() {
         stores.check_capacity(out, estimate_size(&report, &paths, &models, args)?)?;
     }
+    let local_models = answers.iter().filter_map(ModelAnswers::local_model);
+    let gpus = selection.start(
+        out,
+        home,
+        &Vec::from_iter(local_models.cloned()),
+        args.prove,
+    )?;
+    let answers = answers.into_iter().map(|it| it.on_gpus(gpus.as_ref()));
     std::fs::create_dir_all(&args.out)?;
     let protection = Protection {
         recipients: &recipients,
@@ -159,7 +171,7 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
         out,
         home,
         &models,
-        answers,
+        answers.collect(),
         args,
         &protection,
         &assessor,

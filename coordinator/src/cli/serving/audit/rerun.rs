@@ -1,22 +1,21 @@
-//! Re-runs and proves the answers in an audit sample that one model gave: on this machine, or on a
-//! cluster if the weights are only there.
+//! Re-runs and proves the answers in an audit sample that one model gave: on this machine's CPU or
+//! GPUs, or on a cluster if the weights are only there.
 
 use super::runner::Runner;
-use crate::cli::cluster::local_cluster::{LocalCluster, permit, start_nodes};
+use crate::cli::cluster::local_cluster::start_nodes;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{Home, read_bounded, write_atomic};
 use crate::cli::common::output::{Out, hex};
 use crate::cli::proving::verify::MAX_PROOF_BYTES;
 use crate::cli::serving::args::AuditArgs;
+use crate::cli::serving::gpus::LocalGpus;
 use crate::cli::serving::stores::{ReportSize, estimate_proof_bytes};
-use obelysk_coordinator_core::DEFAULT_PRIORITY;
 use obelysk_coordinator_server::AUDIT_CLIENT;
 use obelysk_endpoint::audit::{Criteria, ReportEntry, check_proof_matches};
 use obelysk_endpoint::encode;
 use obelysk_endpoint::log::{AnswerDecoding, Body, Kind, Line, given_completion};
 use obelysk_model::infer::int16::score::Measured;
 use obelysk_node::ModelFolder;
-use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::service::generate::Prompt;
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::lists::{self, MAX_MASK_VALUES, SequenceLists};
@@ -26,10 +25,11 @@ use obelysk_runtime::cluster::submit::JobClient;
 use obelysk_runtime::earlier_formats::modes::{JobMode, smallest_proof_bytes};
 use obelysk_runtime::inference::generate::Tokens;
 use obelysk_runtime::inference::score::MeasuredBatch;
-use obelysk_runtime::proving::chain_job::ChainJob;
-use obelysk_runtime::proving::prove::ProofWithCost;
+use obelysk_runtime::proving::nodes::Nodes;
+use obelysk_sdk::{Inference, ProveOptions};
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 
 /// Number of prompts that are re-run in one batch.
 const RERUN_BATCH_SIZE: usize = 16;
@@ -44,6 +44,8 @@ pub struct ModelAnswers<'a> {
     model: &'a ModelFolder,
     /// The cluster that runs and proves the model, unless this machine does.
     remote: Option<&'a ClusterClient>,
+    /// This machine's GPUs, if they run and prove the model in place of its CPU.
+    gpus: Option<&'a LocalGpus>,
     /// Answers that have no proof yet.
     pending: Vec<IndexedAnswer>,
     /// The answers that an upstream served or that have a constraint or options, by their indices
@@ -77,6 +79,7 @@ impl<'a> ModelAnswers<'a> {
         Self {
             model,
             remote: None,
+            gpus: None,
             decodings: pending.iter().filter_map(listed_decoding).collect(),
             pending,
             measured: BTreeMap::new(),
@@ -92,6 +95,16 @@ impl<'a> ModelAnswers<'a> {
             self.remote = remote::select(remote, self.model)?;
         }
         Ok(self)
+    }
+
+    /// Returns the model, if this machine has answers of it to re-run or prove.
+    pub fn local_model(&self) -> Option<&'a ModelFolder> {
+        (self.remote.is_none() && !self.pending.is_empty()).then_some(self.model)
+    }
+
+    /// Moves this machine's work to GPUs, whose nodes have every [local model](Self::local_model).
+    pub fn on_gpus(self, gpus: Option<&'a LocalGpus>) -> Self {
+        Self { gpus, ..self }
     }
 
     /// Returns the indices in the report of the pending answers, if a cluster re-runs them.
@@ -127,7 +140,11 @@ impl<'a> ModelAnswers<'a> {
         if self.pending.is_empty() {
             return Ok(());
         }
-        let runner = Runner::open(self.model, self.remote)?;
+        let gpus =
+            (self.gpus).filter(|_| self.remote.is_none() && LocalGpus::can_generate(self.model));
+        gpus.map_or(Ok(()), |gpus| gpus.load(out, self.model))?;
+        let nodes = self.remote.or(gpus.map(|gpus| &gpus.client));
+        let runner = Runner::open(self.model, nodes)?;
         let bar = match runner {
             Runner::Local(_) => out.bar(self.pending.len(), "re-running"),
             // Each request to a cluster draws its own bar.
@@ -312,20 +329,21 @@ impl<'a> ModelAnswers<'a> {
         if self.pending.is_empty() {
             return Ok(());
         }
-        let prover = match self.remote.and(args.coordinator.as_deref()) {
-            Some(address) => Prover::Coordinator(Box::new(JobClient::new(
-                home,
-                address,
-                args.client.as_deref(),
-            )?)),
-            None => Prover::Local(Box::new(start_nodes(
-                out, home, self.model, args.nodes, false,
-            )?)),
+        let nodes: Arc<dyn Nodes> = match (self.remote.and(args.coordinator.as_deref()), self.gpus)
+        {
+            (Some(address), _) => {
+                Arc::new(JobClient::new(home, address, args.client.as_deref())?.named(AUDIT_CLIENT))
+            }
+            (None, Some(gpus)) => gpus.cluster.clone(),
+            (None, None) => Arc::new(start_nodes(out, home, self.model, args.nodes, false)?),
         };
-        let mut outcome = Ok(());
+        let sdk = home.sdk(out);
+        let mut prover = sdk.prover_on(nodes)?;
+        let model = sdk.model_of(self.model.clone());
+        let registered = &self.model.registered;
         let is_encoder = !self.model.registered.descriptor.generates();
         let max_sequences = self.model.registered.descriptor.max_sequences();
-        while outcome.is_ok() && !self.pending.is_empty() {
+        while !self.pending.is_empty() {
             let mut rows = 0;
             let mut batch_lists = Vec::new();
             let fits_in_proof = |(entry_index, _, body): &&IndexedAnswer| {
@@ -361,67 +379,20 @@ impl<'a> ModelAnswers<'a> {
                 lists,
                 scores: Vec::new(),
             };
-            let proved = prover.prove(out, self.model, batch);
-            outcome = proved.and_then(|result| {
-                let file = format!("{}.obk", blake3::hash(&result.proof).to_hex());
-                write_atomic(&folder.join(&file), &result.proof)?;
-                for (sequence_index, (entry_index, ..)) in group.iter().enumerate() {
-                    entries[*entry_index].proof = Some((file.clone(), sequence_index));
-                }
-                Ok(())
-            });
-        }
-        if let Prover::Local(cluster) = prover {
-            cluster.stop();
-        }
-        outcome
-    }
-}
-
-/// The prover of a model's answers.
-enum Prover {
-    Local(Box<LocalCluster>),
-    /// The client of a running cluster.
-    Coordinator(Box<JobClient>),
-}
-
-impl Prover {
-    /// Proves a batch, or in links an answer that is too long for that. Neither needs a checkpoint.
-    fn prove(
-        &self,
-        out: &Out,
-        model: &ModelFolder,
-        batch: MeasuredBatch,
-    ) -> Result<ProofWithCost, Failure> {
-        let rows = batch.tokens.ids.len() - batch.tokens.sequences.len();
-        if rows > model.registered.max_tokens() {
-            let chain = ChainJob::new(model, &batch, None, None)?;
-            let (proved, _) = match self {
-                Self::Local(cluster) => {
-                    let memory_bytes = cluster.link_memory(model.id)?;
-                    chain
-                        .prove_on_nodes(model, memory_bytes, |link| cluster.prove_job(out, link))?
-                }
-                Self::Coordinator(client) => {
-                    client.run_chain(out, model, &chain, AUDIT_CLIENT, DEFAULT_PRIORITY)?
-                }
+            // An answer that is too long for one proof is proved in links, which need no checkpoint.
+            let rows = batch.tokens.ids.len() - batch.tokens.sequences.len();
+            let options = if rows > registered.max_tokens() {
+                ProveOptions::default().continuable(true)
+            } else {
+                ProveOptions::default().mode(JobMode::smallest_on_nodes(registered).into())
             };
-            return Ok(proved);
-        }
-        let mut spec = JobSpec {
-            model: model.id,
-            mode: JobMode::smallest_on_nodes(&model.registered).id(),
-            ids: batch.tokens.ids,
-            sequences: batch.tokens.sequences,
-            permit: None,
-        }
-        .with_lists(&batch.lists);
-        permit(model, &mut spec)?;
-        Ok(match self {
-            Self::Local(cluster) => cluster.prove(out, &spec)?.into(),
-            Self::Coordinator(client) => {
-                client.prove(out, model, &spec, AUDIT_CLIENT, DEFAULT_PRIORITY)?
+            let proof = prover.prove(&model, &Inference::from_measured(&model, batch), &options)?;
+            let file = format!("{}.obk", blake3::hash(proof.bytes()).to_hex());
+            write_atomic(&folder.join(&file), proof.bytes())?;
+            for (sequence_index, (entry_index, ..)) in group.iter().enumerate() {
+                entries[*entry_index].proof = Some((file.clone(), sequence_index));
             }
-        })
+        }
+        Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Runs a model for an audit, with this machine's weights or on a cluster.
+//! Runs a model for an audit, in this process or on nodes: a cluster's, or those on this machine's GPUs.
 
 use crate::cli::common::exit::Failure;
 use crate::cli::common::output::Out;

@@ -29,7 +29,6 @@ use std::sync::Arc;
 pub struct Cluster {
     pub(super) home: Home,
     pub(super) jobs: Arc<JobClient>,
-    pub(super) client_name: String,
     /// The handle through which completions are generated on the cluster.
     remote: Option<ClusterClient>,
 }
@@ -55,8 +54,7 @@ impl Cluster {
                 credential,
                 GenerateOn::Cluster,
             )?,
-            jobs: Arc::new(JobClient::new(&home.folder, address, credential)?),
-            client_name: "obelysk-sdk".to_owned(),
+            jobs: Arc::new(JobClient::new(&home.folder, address, credential)?.named("obelysk-sdk")),
             home: home.clone(),
         })
     }
@@ -78,7 +76,7 @@ impl Cluster {
     /// Sets the name that this program gives the coordinator with its jobs.
     #[must_use]
     pub fn client_name(mut self, name: impl Into<String>) -> Self {
-        self.client_name = name.into();
+        self.jobs = Arc::new(self.jobs.named(name));
         self
     }
 

@@ -12,10 +12,10 @@ use obelysk_runtime::inference::generate::{
     Completions, Generation, StartMasks, complete_all, require_decoder, require_one_chain,
     require_one_proof,
 };
-use obelysk_runtime::inference::generation_devices::GenerationDevices;
 use obelysk_runtime::inference::products;
 use obelysk_runtime::inference::score::{self, MeasuredBatch};
 use obelysk_runtime::models::model_files::ModelFiles;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::proving::chain::require_continuable;
 use obelysk_runtime::text::prompts::{Prompt, PromptEncoder, validate_prompt};
 use obelysk_runtime::text::texts::split_sequences;
@@ -28,9 +28,6 @@ impl Prover {
     /// # Errors
     /// [`Error::Cluster`], [`Error::GpuFailed`], or an error of [`Model::generate`].
     pub fn generate(&mut self, model: &Model, request: &Request) -> Result<Inference, Error> {
-        if self.gpu_only && !request.decoding.is_plain() {
-            return Err(RequestError::MeasuredOnCpu.into());
-        }
         let mut inference = self.complete(model, request)?;
         if let Some(measured) = self.measure_generated(model, &inference)? {
             inference.measured = measured;
@@ -87,16 +84,26 @@ impl Prover {
         if !own.iter().any(GivenCompletion::needs_logits) {
             return MeasuredBatch::of_masks(&model.folder, own).map(Some);
         }
-        self.check_scoring(model, false)?;
         let folder = (model.folder.clone()).with_products(inference.products.clone());
-        score::measure_all(self.reporter.host(), &folder, own, self.remote()).map(Some)
+        self.measure(&folder, own).map(Some)
     }
 
-    /// Measures completions from any source: on the CPU, or on the cluster if this machine lacks
-    /// the weights.
+    fn measure(
+        &self,
+        model: &ModelFolder,
+        completions: &[GivenCompletion],
+    ) -> Result<MeasuredBatch, Error> {
+        let host = self.reporter.host();
+        self.with_devices(|devices| {
+            score::measure_all(host, model, completions, self.remote(), devices)
+        })
+    }
+
+    /// Measures completions from any source: on the prover's devices, or on the cluster if this
+    /// machine lacks the weights.
     ///
     /// # Errors
-    /// [`Error::Cluster`], or an error of [`Self::check_scoring`] or [`Model::score`].
+    /// [`Error::Cluster`], [`Error::GpuFailed`], or an error of [`Self::check_scoring`] or [`Model::score`].
     pub fn score(
         &self,
         model: &Model,
@@ -104,12 +111,7 @@ impl Prover {
     ) -> Result<Inference, Error> {
         self.check_scoring(model, false)?;
         let model = &self.with_product_cache(model);
-        let measured = score::measure_all(
-            self.reporter.host(),
-            &model.folder,
-            completions,
-            self.remote(),
-        )?;
+        let measured = self.measure(&model.folder, completions)?;
         Ok(Inference::new(model, measured))
     }
 
@@ -117,14 +119,11 @@ impl Prover {
     /// any text is at hand.
     ///
     /// # Errors
-    /// [`Error::Score`] for an unsuitable model, and [`RequestError::MeasuredOnCpu`].
+    /// [`Error::Score`] for an unsuitable model.
     pub fn check_scoring(&self, model: &Model, logprobs: bool) -> Result<(), Error> {
         score::require_lists(&model.folder)?;
         if logprobs && let Some(decoder) = model.folder.registered.descriptor.int16() {
             lists::check_logprobs(decoder).map_err(ScoreError::from)?;
-        }
-        if self.gpu_only {
-            return Err(RequestError::MeasuredOnCpu.into());
         }
         Ok(())
     }
@@ -179,13 +178,12 @@ impl Prover {
     }
 
     fn choose_tokens(
-        &mut self,
+        &self,
         model: &Model,
         prompts: &[Prompt],
         request: &Request,
         constraint: Option<&ModelConstraint>,
     ) -> Result<Completions, Error> {
-        self.link_gpus()?;
         let host = self.reporter.host();
         let remote = self.cluster.as_ref().and_then(Cluster::remote);
         let failure = &Arc::new(OnceLock::new());
@@ -195,7 +193,7 @@ impl Prover {
             masks: start_masks.as_ref().map(|it| it as &StartMasks<'_>),
             ignore_eos: request.ignore_eos,
         };
-        let tokens = GenerationDevices::borrow(&mut self.gpus, self.gpu_only, |devices| {
+        let tokens = self.with_devices(|devices| {
             complete_all(host, &model.folder, prompts, generation, remote, devices)
         })?;
         failure

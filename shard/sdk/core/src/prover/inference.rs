@@ -45,10 +45,18 @@ impl Inference {
         let Tokens { ids, sequences } = &measured.tokens;
         let decoder = model.text_decoder();
         Self {
-            model: model.id(),
-            products: model.folder.products(),
             texts: decoder.decode_sequences(ids, sequences),
             ends: decoder.completion_ends(ids, sequences),
+            ..Self::without_texts(model, measured)
+        }
+    }
+
+    pub(super) fn without_texts(model: &Model, measured: MeasuredBatch) -> Self {
+        Self {
+            model: model.id(),
+            products: model.folder.products(),
+            texts: Vec::new(),
+            ends: Vec::new(),
             measured,
             unmeasured: Vec::new(),
             out_of_range: Vec::new(),

@@ -2,17 +2,21 @@
 
 use crate::error::RequestError;
 use crate::{DetachedJob, Error, Inference, Model, Proof, ProveOptions, Prover, PublicInput};
-use obelysk_cuda::gpu::Gpu;
 use obelysk_gates::compressed::Statement;
 use obelysk_model::infer::products::ProductCache;
+use obelysk_net::identity::Id;
+use obelysk_net::usage;
 use obelysk_protocol::circuit::padded::Class;
 use obelysk_runtime::cluster::remote;
 use obelysk_runtime::earlier_formats::modes::JobMode;
 use obelysk_runtime::inference::products;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::proving::chain_job::{self, ChainJob, Conflict};
 use obelysk_runtime::proving::device::min_gpus_per_segment;
+use obelysk_runtime::proving::job_bytes::JobSpec;
+use obelysk_runtime::proving::nodes::Nodes as _;
 use obelysk_runtime::proving::prove::{self, DevicePlan, PendingJob};
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
 /// A proof that has passed every check but is not yet started, from [`Prover::plan`]. Dropping it
 /// does not use up a proof of hidden weights.
@@ -31,6 +35,13 @@ pub struct Job<'a> {
 enum Pending {
     Whole(Box<PendingJob>),
     Continued(Box<ChainJob>),
+}
+
+/// A job that has its permit, if it needs one.
+#[derive(Clone, Copy)]
+pub(super) enum Work<'a> {
+    Whole(&'a JobSpec),
+    Continued(&'a ChainJob),
 }
 
 impl std::fmt::Debug for Job<'_> {
@@ -101,7 +112,6 @@ impl Prover {
             chain_job::check(&model.folder, options.parent_checkpoint(model))?;
             let conflicts = [
                 (options.hide.is_some(), Conflict::HiddenText),
-                (self.gpu_only, Conflict::GpuOnly),
                 (
                     mode.id() != registered.default_mode() as u8,
                     Conflict::Opening,
@@ -153,7 +163,7 @@ impl Prover {
         self.link_gpus()?;
         let gpus_per_segment = match &pending {
             Pending::Whole(job) => {
-                min_gpus_per_segment(folder, job.spec(), &self.gpus, self.split)?
+                min_gpus_per_segment(folder, job.spec(), &self.lock_gpus().gpus, self.split)?
             }
             // Links are cut to fit the GPUs, so they need no splitting.
             Pending::Continued(_) => self.split.unwrap_or(1) as usize,
@@ -168,6 +178,57 @@ impl Prover {
             hides_text: options.hide.is_some(),
             gpus_per_segment,
         })
+    }
+
+    /// Proves on nodes or in this process, and verifies the proof. `folder` is the model's, with the
+    /// inference's products.
+    pub(super) fn run(
+        &mut self,
+        model: &Model,
+        folder: &ModelFolder,
+        work: Work<'_>,
+        priority: u8,
+        gpus_per_segment: usize,
+    ) -> Result<Proof, Error> {
+        let host = self.reporter.host();
+        let nodes = match self.local_nodes()? {
+            Some((extension, home)) => {
+                Some((extension.start_nodes(host, &home.folder, folder, self.nodes)?).into())
+            }
+            None => self.existing_nodes(),
+        };
+        let gpus = self.gpus.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let mut devices = || DevicePlan {
+            gpus: std::mem::take(&mut gpus.gpus),
+            gpus_per_segment,
+            gpu_only: self.gpu_only,
+        };
+        match work {
+            Work::Continued(job) => {
+                let (proved, chain) = match nodes {
+                    Some(nodes) => job.prove_on_nodes(host, folder, &*nodes, priority)?,
+                    None => job.prove(host, folder, devices(), &mut self.states)?,
+                };
+                let mode = JobMode::choose(None, &folder.registered);
+                Ok(Proof::continued(
+                    proved,
+                    chain,
+                    job.token_ids().to_vec(),
+                    mode,
+                ))
+            }
+            Work::Whole(spec) => {
+                let mode = JobMode::choose(JobMode::from_id(spec.mode), &folder.registered);
+                let Some(nodes) = nodes else {
+                    let proved = prove::prove_in_process(host, folder, spec, devices())?;
+                    return Ok(Proof::new(model, proved, spec, mode));
+                };
+                let result = nodes.run(host, folder, &spec.clone().into(), priority)?;
+                let job = self.cluster.is_some().then_some(Id(result.job));
+                let proved = prove::accept_from_cluster(folder, spec, result)?;
+                Ok(Proof::new(model, proved, spec, mode).of_job(job))
+            }
+        }
     }
 }
 
@@ -184,7 +245,7 @@ impl Job<'_> {
     /// Returns the least number of this machine's GPUs that share a segment, if they prove.
     #[must_use]
     pub fn gpus_per_segment(&self) -> Option<usize> {
-        let is_on_gpus = !self.prover.proves_on_nodes() && !self.prover.gpus.is_empty();
+        let is_on_gpus = !self.prover.proves_on_nodes() && !self.prover.gpus().is_empty();
         is_on_gpus.then_some(self.gpus_per_segment)
     }
 
@@ -208,45 +269,21 @@ impl Job<'_> {
         let folder = &folder
             .clone()
             .with_products(self.products.or_else(new_cache));
-        let host = prover.reporter.host();
-        let devices = |gpus: &mut Vec<Gpu>| DevicePlan {
-            gpus: std::mem::take(gpus),
-            gpus_per_segment: self.gpus_per_segment,
-            gpu_only: prover.gpu_only,
-        };
+        let cpu_before = usage::cpu_time();
+        let starts_nodes = prover.local_nodes()?.is_some();
+        let mut run = |work| prover.run(model, folder, work, self.priority, self.gpus_per_segment);
+        let spec;
         let mut proof = match self.pending {
-            Pending::Continued(job) => {
-                let (proved, chain) = if let Some(cluster) = &prover.cluster {
-                    let name = &cluster.client_name;
-                    (cluster.jobs).run_chain(host, folder, &job, name, self.priority)?
-                } else if let Some((extension, home)) = prover.local_nodes()? {
-                    extension.prove_chain_on_nodes(
-                        host,
-                        &home.folder,
-                        folder,
-                        &job,
-                        prover.nodes,
-                    )?
-                } else {
-                    job.prove(host, folder, devices(&mut prover.gpus), &mut prover.states)?
-                };
-                Proof::continued(proved, chain, job.token_ids().to_vec(), self.mode)
-            }
+            Pending::Continued(ref job) => run(Work::Continued(job))?,
             Pending::Whole(job) => {
-                let spec = job.into_permitted_spec(folder)?;
-                if let Some(cluster) = &prover.cluster {
-                    let name = &cluster.client_name;
-                    let done = cluster.jobs.run(host, folder, &spec, name, self.priority)?;
-                    return Ok(Proof::new(model, done.proved, &spec, self.mode).of_job(done.job));
-                }
-                let proved = if let Some((extension, home)) = prover.local_nodes()? {
-                    extension.prove_on_nodes(host, &home.folder, folder, &spec, prover.nodes)
-                } else {
-                    prove::prove_in_process(host, folder, &spec, devices(&mut prover.gpus))
-                };
-                Proof::new(model, proved?, &spec, self.mode)
+                spec = job.into_permitted_spec(folder)?;
+                run(Work::Whole(&spec))?
             }
         };
+        if starts_nodes {
+            // The nodes have reported their own time, and their coordinator ran in this process.
+            proof.add_cpu_time(usage::cpu_time() - cpu_before);
+        }
         let layers = folder.registered.descriptor.layer_count();
         let cache = folder.product_cache();
         proof.times_multiplied = cache.map(|cache| cache.take_times_multiplied(layers));
@@ -260,19 +297,23 @@ impl Job<'_> {
     /// [`Error::Request`] without a cluster, with hidden text or for a continued proof, and [`Error::Cluster`] if the
     /// coordinator cannot be reached or refuses the job.
     pub fn detach(self) -> Result<DetachedJob, Error> {
-        let Some(cluster) = &self.prover.cluster else {
+        let Some(cluster) = self.prover.cluster.clone() else {
             return Err(RequestError::DetachWithoutCluster.into());
         };
         if self.hides_text {
             return Err(RequestError::DetachHiddenText.into());
         }
-        let Pending::Whole(job) = self.pending else {
-            return Err(Conflict::Detach.into());
-        };
-        let spec = job.into_permitted_spec(&self.model.folder)?;
-        let host = self.prover.reporter.host();
-        cluster
-            .jobs
-            .detach(host, &spec, &cluster.client_name, self.priority)
+        let reporter = self.prover.reporter.clone();
+        let priority = self.priority;
+        let spec = self.permitted_spec()?;
+        cluster.jobs.detach(reporter.host(), &spec, priority)
+    }
+
+    /// Returns the specification of a job that can be submitted later, with its permit.
+    pub(super) fn permitted_spec(self) -> Result<JobSpec, Error> {
+        match self.pending {
+            Pending::Whole(job) => job.into_permitted_spec(&self.model.folder),
+            Pending::Continued(_) => Err(Conflict::Detach.into()),
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Defines the prover: the devices or the cluster on which models run. Everything that the feature
 //! `prover` adds is below this module. A request passes through `generate.rs`, then `job.rs`.
 
+mod bridge;
 mod cluster;
 mod cluster_jobs;
 mod compress;
@@ -30,9 +31,12 @@ use crate::{DeviceChoice, Error, Home};
 use obelysk_cuda::gpu::Gpu;
 use obelysk_runtime::cluster::remote::ClusterClient;
 use obelysk_runtime::extension::Extension;
+use obelysk_runtime::inference::generation_devices::GenerationDevices;
 use obelysk_runtime::proving::chain_job::RetainedStates;
 use obelysk_runtime::proving::device;
+use obelysk_runtime::proving::nodes::Nodes;
 use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Generates, scores and proves on the CPU, on GPUs or on a cluster, with the same results on each.
 /// The `obelysk` command uses it, and the methods of [`Model`](crate::Model) and [`Cluster`] are
@@ -56,10 +60,7 @@ pub struct Prover {
     reporter: Reporter,
     device: DeviceChoice,
     kernel_cache: PathBuf,
-    /// The open GPUs. A proof consumes them, and the next call opens them again.
-    gpus: Vec<Gpu>,
-    /// Whether linking the open GPUs has been tried.
-    is_linked: bool,
+    gpus: Mutex<OpenGpus>,
     descriptions: Vec<String>,
     gpu_only: bool,
     retains_products: bool,
@@ -67,8 +68,18 @@ pub struct Prover {
     cluster: Option<Cluster>,
     /// The number of node processes that each proof starts.
     nodes: u32,
+    /// Nodes that stay between proofs. They prove in place of `cluster` and `nodes`.
+    running_nodes: Option<Arc<dyn Nodes>>,
     home: Option<Home>,
     states: RetainedStates,
+}
+
+/// The open GPUs. A proof consumes them, and the next call opens them again.
+#[derive(Default)]
+struct OpenGpus {
+    gpus: Vec<Gpu>,
+    /// Whether linking them has been tried.
+    is_linked: bool,
 }
 
 impl std::fmt::Debug for Prover {
@@ -93,13 +104,16 @@ impl Prover {
             descriptions: gpus.iter().map(device::describe).collect(),
             device,
             kernel_cache,
-            gpus,
-            is_linked: false,
+            gpus: Mutex::new(OpenGpus {
+                gpus,
+                is_linked: false,
+            }),
             gpu_only: false,
             retains_products: true,
             split: None,
             cluster: None,
             nodes: 0,
+            running_nodes: None,
             home: home.cloned(),
             states: RetainedStates::default(),
         })
@@ -163,24 +177,52 @@ impl Prover {
     /// # Errors
     /// [`Error::Device`] if the GPUs cannot be opened again after a proof.
     pub fn link_gpus(&mut self) -> Result<Option<String>, Error> {
-        if self.gpus.is_empty() {
-            self.gpus = self.device.open(&self.kernel_cache)?;
-            self.is_linked = false;
+        self.open_and_link(&mut self.lock_gpus())
+    }
+
+    fn lock_gpus(&self) -> MutexGuard<'_, OpenGpus> {
+        self.gpus.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn open_and_link(&self, open: &mut OpenGpus) -> Result<Option<String>, Error> {
+        if open.gpus.is_empty() {
+            open.gpus = self.device.open(&self.kernel_cache)?;
+            open.is_linked = false;
         }
-        if std::mem::replace(&mut self.is_linked, true) {
+        if std::mem::replace(&mut open.is_linked, true) {
             return Ok(None);
         }
-        Ok(device::link(self.reporter.host(), &mut self.gpus))
+        Ok(device::link(self.reporter.host(), &mut open.gpus))
+    }
+
+    /// Runs a model without proving, on the GPUs if any are selected.
+    fn with_devices<T>(
+        &self,
+        work: impl FnOnce(&GenerationDevices) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        // Several threads may score on the CPU at once.
+        if self.device == DeviceChoice::Cpu {
+            return work(&GenerationDevices::default());
+        }
+        let mut open = self.lock_gpus();
+        self.open_and_link(&mut open)?;
+        GenerationDevices::borrow(&mut open.gpus, self.gpu_only, work)
     }
 
     fn proves_on_nodes(&self) -> bool {
-        self.cluster.is_some() || self.nodes > 0
+        self.existing_nodes().is_some() || self.nodes > 0
+    }
+
+    /// Returns the nodes that prove, unless they are started for each proof.
+    fn existing_nodes(&self) -> Option<Arc<dyn Nodes>> {
+        let of_cluster = || Some(self.cluster.as_ref()?.jobs.clone() as Arc<dyn Nodes>);
+        self.running_nodes.clone().or_else(of_cluster)
     }
 
     /// Returns what starts local nodes and their home folder, if they are to prove.
     fn local_nodes(&self) -> Result<Option<(&dyn Extension, &Home)>, Error> {
         match &self.home {
-            _ if self.nodes == 0 || self.cluster.is_some() => Ok(None),
+            _ if self.nodes == 0 || self.existing_nodes().is_some() => Ok(None),
             Some(
                 home @ Home {
                     extension: Some(extension),

@@ -183,7 +183,8 @@ impl std::fmt::Debug for Proof {
 impl Proof {
     pub(crate) fn new(model: &Model, proved: ProofWithCost, spec: &JobSpec, mode: JobMode) -> Self {
         // The proof has been verified, wherever it was made.
-        let header = Header::read(&mut Reader::new(&proved.proof)).ok();
+        let read = || Header::read(&mut Reader::new(&proved.proof)).ok();
+        let header = (!model.is_decoder()).then(read).flatten();
         Self {
             classification: header.and_then(|header| model.text_decoder().classify(&header.output)),
             proved,
@@ -216,11 +217,12 @@ impl Proof {
         }
     }
 
-    pub(super) fn of_job(self, job: JobId) -> Self {
-        Self {
-            job: Some(job),
-            ..self
-        }
+    pub(super) fn add_cpu_time(&mut self, time: Duration) {
+        self.proved.core_seconds += time.as_secs_f64();
+    }
+
+    pub(super) fn of_job(self, job: Option<JobId>) -> Self {
+        Self { job, ..self }
     }
 
     /// Returns the id of the job, if a running cluster made the proof.

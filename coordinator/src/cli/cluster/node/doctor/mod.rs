@@ -104,10 +104,14 @@ pub fn run(out: &Out, home: &Home, args: &DoctorArgs) -> Result<(), Failure> {
     config.name = args.name.clone().unwrap_or(config.name);
     config.state = args.state.clone().unwrap_or(config.state);
     config.device = args.device.clone().unwrap_or(config.device);
-    let device: DeviceChoice = config.device.parse().map_err(Failure::input)?;
+    // By default a node needs no GPU, so only `--full` fails for the lack of one.
+    let device = match config.device()? {
+        None if args.full => DeviceChoice::AllCards,
+        device => device.unwrap_or_default(),
+    };
     if args.full && device == DeviceChoice::Cpu {
         return Err(Failure::input(
-            "--full checks GPUs: give --device cuda:0 or --device cuda:all, or remove --full",
+            "--full checks GPUs: give --device cuda, or remove --full",
         ));
     }
     let mut checks = Vec::new();
