@@ -233,7 +233,8 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
     }
 
     /// Returns the registration in the form on which proofs compute.
-    pub(crate) fn registration(&self) -> Registration<'_> {
+    #[must_use]
+    pub fn registration(&self) -> Registration<'_> {
         Registration::from(&self.registered)
     }
 
