@@ -150,6 +150,15 @@ impl RandomModel {
         self
     }
 
+    /// Lets an int16 decoder sample. The logits of Llama's shapes then spread over a few nats.
+    #[must_use]
+    pub const fn with_sampling(mut self) -> Self {
+        if let Descriptor::Language(model) = &mut self.descriptor {
+            model.head.fraction = Some(22);
+        }
+        self
+    }
+
     /// Gives an int16 decoder fine or standard attention. Either gets the circuits that allow layer
     /// features, so that the two compare fairly.
     ///

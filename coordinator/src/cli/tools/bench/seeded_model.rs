@@ -23,7 +23,9 @@ pub struct SeededModel {
 impl SeededModel {
     /// Returns the weights of a model whose context has at least `tokens` tokens.
     pub fn source(shape: &Shape, tokens: u32) -> RandomModel {
-        RandomModel::int16(shape, WEIGHT_SEED).with_context(tokens)
+        RandomModel::int16(shape, WEIGHT_SEED)
+            .with_context(tokens)
+            .with_sampling()
     }
 
     /// Returns the model from its folder in `parent`, after registering it there if necessary. Its

@@ -3,11 +3,14 @@
 
 use super::MachineArgs;
 use super::agent::StepTimes;
-use crate::cli::common::exit::Failure;
+use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::progress::Muted;
 use obelysk_model::validate::internal::Step;
-use obelysk_sdk::{Cluster, DraftSource, Inference, Model, Prompt, ProveOptions, Request};
+use obelysk_sdk::{
+    Cluster, Decoding, DecodingOption, DraftSource, Inference, Model, Prompt, ProveOptions,
+    Request, Sampling,
+};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::mpsc::Sender;
@@ -16,6 +19,12 @@ use std::time::{Duration, Instant};
 
 /// The fewest answers of one user with which generating and proving overlap.
 const MIN_ANSWERS: usize = 2;
+/// The agent samples as most do: at temperature 0.7, and with top-p.
+const AGENT_SAMPLING: Sampling = Sampling {
+    temperature: 700,
+    seed: 1,
+};
+const AGENT_TOP_P: f64 = 0.9;
 /// The pause between two requests while the nodes are starting.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The time in which the nodes must have joined. They test their GPUs and NCCL first.
@@ -150,16 +159,22 @@ impl Session<'_> {
         let _ = self.events.send(event);
     }
 
-    fn request(&self, prompt: Vec<u32>, max_tokens: u32) -> Result<Inference, Failure> {
+    fn request(
+        &self,
+        prompt: Vec<u32>,
+        max_tokens: u32,
+        decoding: Decoding,
+    ) -> Result<Inference, Failure> {
         let request = Request::new(Prompt::Ids(prompt))
             .max_tokens(max_tokens as usize)
+            .decoding(decoding)
             .ignore_eos(true);
         Ok(self.cluster.generate(&self.model, &request)?)
     }
 
     /// Asks for one token until the nodes have joined, and give it.
     fn wait_for_weights(&self) -> Result<(), Failure> {
-        while let Err(failure) = self.request(self.trial.next_prompt(1), 1) {
+        while let Err(failure) = self.request(self.trial.next_prompt(1), 1, Decoding::default()) {
             if self.trial.started.elapsed() > JOIN_TIMEOUT {
                 return Err(failure);
             }
@@ -170,8 +185,11 @@ impl Session<'_> {
 
     fn generate(&self, max_tokens: u32) -> Result<(Inference, Duration), Failure> {
         let started = Instant::now();
-        let inference =
-            self.request(self.trial.next_prompt(self.trial.prompt_tokens), max_tokens)?;
+        let inference = self.request(
+            self.trial.next_prompt(self.trial.prompt_tokens),
+            max_tokens,
+            Decoding::default(),
+        )?;
         Ok((inference, started.elapsed()))
     }
 
@@ -183,6 +201,9 @@ impl Session<'_> {
 
     /// Takes the agent's steps, each of which continues the text and the proof of the one before.
     fn run_agent(&self) -> Result<(), Failure> {
+        let decoding = Decoding::new(Some(AGENT_SAMPLING));
+        let decoding =
+            (decoding.with_option(DecodingOption::TopP, AGENT_TOP_P)).code(Code::Internal)?;
         let mut text = Vec::new();
         let mut options = ProveOptions::default().continuable(true);
         for (index, step) in self.trial.steps.iter().enumerate() {
@@ -191,7 +212,7 @@ impl Session<'_> {
                 self.trial
                     .next_prompt(step.sequence.prompt - text.len() as u32),
             );
-            let inference = self.request(text, step.sequence.completion)?;
+            let inference = self.request(text, step.sequence.completion, decoding.clone())?;
             let generation_seconds = started.elapsed().as_secs_f64();
             let proof = self.cluster.prove(&self.model, &inference, &options)?;
             text = inference.ids().to_vec();
