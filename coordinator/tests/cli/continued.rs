@@ -254,10 +254,6 @@ fn what_cannot_be_continued_is_refused_with_what_to_do_instead() {
             "remove --for",
         ),
         (format!("{next} --continuable --mode 1"), "remove --mode"),
-        (
-            format!("{next} --continuable --device cuda:0 --gpu-only"),
-            "remove --gpu-only",
-        ),
         (format!("{next} --link-tokens 4"), "--continuable"),
         (format!("{next} --continue whole.obk"), "use --continuable"),
         (

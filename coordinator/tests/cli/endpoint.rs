@@ -1,7 +1,7 @@
 //! Tests the HTTP API of `obelysk serve`: responses, streaming, background proofs, API keys and
 //! errors. `tests/clients` tests it with OpenAI's own clients.
 
-use crate::nodes::{coordinator, coordinator_with, node, token};
+use crate::nodes::{Running, coordinator, coordinator_with, node, token};
 use crate::toy::TestHome;
 use crate::verdicts::shared_decoder_home;
 use obelysk_endpoint::ProofId;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Time allowed for a proof on a busy machine.
@@ -18,15 +18,8 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A running `obelysk serve` process, which is killed on drop.
 pub struct Server {
-    child: Child,
+    pub process: Running,
     pub address: String,
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 pub struct HttpResponse {
@@ -97,7 +90,10 @@ impl Server {
             .and_then(|rest| rest.strip_suffix("/v1"))
             .expect("an address")
             .to_owned();
-        Self { child, address }
+        Self {
+            process: Running::new(child),
+            address,
+        }
     }
 
     fn send(&self, method_and_path: &str, headers: &[&str], body: &[u8]) -> HttpResponse {

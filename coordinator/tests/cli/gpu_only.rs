@@ -70,6 +70,34 @@ fn public_weights_give_the_bytes_of_the_cpu() {
 }
 
 #[test]
+#[ignore = "long: interprets several proofs"]
+fn token_lists_links_and_scores_give_the_bytes_of_the_cpu() {
+    let Some(machine) = stand_in() else { return };
+    let home = home_with_checkpoint();
+    home.run(&["model", "register", "source", "--name", "tiny"])
+        .expect(0);
+    home.reduce_grinding("tiny");
+    let prove = "prove --max-tokens 2 --temperature 2 --seed 1 --top-k 20 --top-p 0.9";
+    for line in [
+        format!("{prove} --prompt Hi --continuable --out a.obk"),
+        format!(
+            "{prove} --prompt Hint --min-p 0.01 --presence-penalty 1 --continue a.obk --out b.obk"
+        ),
+        format!("{prove} --prompt Hi --choices a,b --out c.obk"),
+        "score --prompt Hi --completion nt --logprobs 2 --out d.obk".to_owned(),
+    ] {
+        let args: Vec<&str> = line.split(' ').chain(["--model", "tiny"]).collect();
+        let file = args[args.len() - 3];
+        home.run(&args).expect(0);
+        let on_cpu = home.read(file);
+        std::fs::remove_file(home.path(file)).unwrap();
+        let output = home.run_on(&machine, &[&args[..], &GPU_ONLY].concat());
+        assert!(!output.expect(0).stderr.contains("CPU"), "{line}");
+        assert!(home.read(file) == on_cpu, "{line}");
+    }
+}
+
+#[test]
 #[ignore = "long: interprets a proof of the whole byte table"]
 fn a_gate_circuit_gives_the_bytes_of_the_cpu() {
     let Some(machine) = stand_in() else { return };

@@ -49,6 +49,7 @@ mod gpu_faults;
 mod gpu_generation;
 mod gpu_only;
 mod gpu_registration;
+mod gpu_serving;
 mod gpus;
 mod guidance;
 mod guides;

@@ -401,7 +401,7 @@ impl<'a> Journey<'a> {
     /// single process.
     fn continue_a_proof(&self) {
         let client = self.client();
-        // One process with a GPU refuses `--gpu-only` for a continued proof.
+        // The stand-in GPU would take long for these proofs in one process.
         let cluster_flags = self.cluster.as_ref().map_or("", |_| &self.prover_flags);
         let flags = format!("--model tiny {}", self.sampling_flags());
         // A hybrid inherits only whole chunks of 64 tokens.
