@@ -75,6 +75,10 @@ main() {
         [ -z "$found" ] || echo "Your PATH finds $found first."
         echo "To use it, run this, and add it to your shell's profile: export PATH=\"$prefix/bin:\$PATH\""
     fi
+    if command -v nvidia-smi >/dev/null; then
+        echo "To use this machine's GPUs, also install NVRTC and NCCL, which the driver lacks:"
+        echo "  PIP_BREAK_SYSTEM_PACKAGES=1 pip install nvidia-cuda-nvrtc-cu12 nvidia-nccl-cu12"
+    fi
     echo "Try it with: obelysk demo"
 }
 

@@ -1,6 +1,6 @@
 # Rents an eight-GPU machine with dstack (https://dstack.ai) and runs one node per GPU. The machine must be able to
 # reach the coordinator by UDP or TCP.
-#   export OBELYSK_TOKEN=$(obelysk cluster token create --uses 8 --ttl 30d --json | jq -r .token)
+#   export OBELYSK_TOKEN=$(obelysk cluster token create --uses 1 --ttl 30d --json | jq -r .token)
 #   dstack apply -f deploy/dstack/cards.dstack.yml
 # These resources hold a 70B model; for others, ask `obelysk bench fleet`. Every token passes through the coordinator, so
 # run it in the same region. Nodes download the models that it publishes.

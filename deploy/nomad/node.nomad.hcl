@@ -1,7 +1,7 @@
 # Runs nodes as a Nomad job. The join token is stored in a Nomad variable that only this job can read:
 #   nomad var put nomad/jobs/obelysk-node token=$(obelysk cluster token create --uses 3 --json | jq -r .token)
 #   nomad job run deploy/nomad/node.nomad.hcl
-# With `-var gpus=8`, each of the three allocations runs one node per GPU and uses the token eight times. The Nomad
+# With `-var gpus=8`, each of the three allocations runs one node per GPU. The Nomad
 # clients need NVIDIA's device plugin.
 variable "gpus" {
   type    = number

@@ -1,7 +1,7 @@
 # Rents an eight-GPU machine with SkyPilot (https://docs.skypilot.co) and runs one node per GPU. The machine must be
 # able to reach the coordinator by UDP or TCP.
-#   sky launch --use-spot -c obelysk-cards --secret OBELYSK_TOKEN=$(obelysk cluster token create --uses 8 --json | jq -r .token) deploy/skypilot/cards.yaml
-# These resources hold a 70B model. For others, ask `obelysk bench fleet`, and give the token one use per GPU. Every token
+#   sky launch --use-spot -c obelysk-cards --secret OBELYSK_TOKEN=$(obelysk cluster token create --json | jq -r .token) deploy/skypilot/cards.yaml
+# These resources hold a 70B model. For others, ask `obelysk bench fleet`. Every token
 # passes through the coordinator, so run it in the same region. Nodes download the models that it publishes.
 name: obelysk-cards
 
