@@ -90,8 +90,8 @@ pub struct EndpointArgs {
     #[arg(long, value_name = "TOKENS")]
     pub max_tokens: Option<usize>,
     /// Memory for the prefix cache, which keeps the KV caches of finished answers, so that a later
-    /// prompt with the same beginning, API key and user starts faster. 0 turns it off, on a cluster
-    /// too [default: an eighth of the memory].
+    /// prompt with the same beginning, API key and user starts faster. 0 turns it off, on GPUs and
+    /// a cluster too [default: an eighth of the memory].
     #[arg(long, value_name = "MB")]
     pub prefix_cache_mb: Option<usize>,
     /// How long an answer waits to be batched with others into one proof: a number followed by s,

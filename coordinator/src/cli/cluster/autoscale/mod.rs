@@ -231,7 +231,7 @@ impl Driver<'_> {
         match verb {
             Verb::Start => {
                 let timeout_s = self.args.start_timeout;
-                // The token admits a machine, however many GPUs that turns out to have.
+                // A machine may start a process for each GPU, and each process takes a use.
                 let uses = self.args.nodes_per_machine.unwrap_or(MAX_NODES_PER_MACHINE);
                 let token = round.client.create_token(timeout_s, uses, Vec::new()).await;
                 if let (Ok(token), None) = (&token, self.args.nodes_per_machine) {
