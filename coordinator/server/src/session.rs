@@ -535,7 +535,11 @@ async fn serve_node(
             outcome = &mut reader => outcome,
             // The node was dismissed. Keep reading for up to the handshake timeout, so that it can
             // close cleanly.
-            _ = &mut writer => tokio::time::timeout(HANDSHAKE_TIMEOUT, &mut reader).await.unwrap_or(Ok(false)),
+            written = &mut writer => match tokio::time::timeout(HANDSHAKE_TIMEOUT, &mut reader).await {
+                // After its goodbye, a node may just close the connection.
+                Ok(Err(_)) if matches!(written, Ok(Ok(()))) => Ok(false),
+                read => read.unwrap_or(Ok(false)),
+            },
         }
     };
     let outcome = tokio::select! {

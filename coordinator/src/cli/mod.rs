@@ -54,7 +54,9 @@ pub fn main() -> ExitCode {
         // `serve` runs an internal cluster to prove its completions. Logging each of its steps
         // would be noise.
         #[cfg(feature = "serve")]
-        Command::Serve(_) => "info,obelysk_coordinator_server=warn",
+        Command::Serve(_) => {
+            "info,obelysk_coordinator_server=warn,obelysk_coordinator_identity=warn"
+        }
         Command::Coordinator(CoordinatorCommand::Serve(_) | CoordinatorCommand::Join(_))
         | Command::Cluster(ClusterCommand::Autoscale(_))
         | Command::Node(NodeCommand::Join(_)) => "info",

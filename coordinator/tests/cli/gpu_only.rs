@@ -84,7 +84,7 @@ fn token_lists_links_and_scores_give_the_bytes_of_the_cpu() {
             "{prove} --prompt Hint --min-p 0.01 --presence-penalty 1 --continue a.obk --out b.obk"
         ),
         format!("{prove} --prompt Hi --choices a,b --out c.obk"),
-        "score --prompt Hi --completion nt --logprobs 2 --out d.obk".to_owned(),
+        "score --text Hint --logprobs 2 --out d.obk".to_owned(),
     ] {
         let args: Vec<&str> = line.split(' ').chain(["--model", "tiny"]).collect();
         let file = args[args.len() - 3];

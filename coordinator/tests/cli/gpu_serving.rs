@@ -9,6 +9,7 @@ use crate::receipts::{CHAT, auditor_check, exchange, save, with};
 use crate::served_chains::{Client, complete, first_prompt, id, next_prompt, text};
 use crate::stand_in::stand_in;
 use crate::toy::TestHome;
+use obelysk_model::tiny::{self, Family, Options};
 use obelysk_test_driver::{Counts, FAULT_PREFIX, Setting, StandIn, set_faults};
 use serde_json::{Value, json};
 use std::fs::File;
@@ -282,10 +283,24 @@ fn gpu_only_exits_without_its_gpu_and_the_next_start_proves_what_is_left() {
 #[ignore = "long: one of several faults of a stand-in GPU"]
 fn a_gpu_that_is_too_small_leaves_the_answers_to_the_cpu_unless_it_was_demanded() {
     let Some(machine) = stand_in() else { return };
-    let home = quick_home();
+    let home = TestHome::empty();
+    std::fs::create_dir(home.path("source")).unwrap();
+    // One layer takes 2.4 MB, and generation gets half of a GPU of 4 MB.
+    let options = Options {
+        width: 256,
+        head_dim: 64,
+        ffn: 1280,
+        layers: 1,
+        ..Options::for_family(Family::Llama)
+    };
+    tiny::write(Family::Llama, &home.path("source"), 3, &options).unwrap();
+    home.write_short_texts("source");
+    home.run(&["model", "register", "source", "--name", "tiny"])
+        .expect(0);
+    home.reduce_grinding("tiny");
     let small = |flags: &[&str]| {
         let (mut command, driver) = command_on(&home, &machine, &[&SERVE, flags].concat());
-        command.env("OBELYSK_GPU_MEMORY_BYTES", "100000");
+        command.env("OBELYSK_GPU_MEMORY_BYTES", "4000000");
         (command, driver)
     };
     let (mut command, _driver) = small(&["--gpu-only"]);

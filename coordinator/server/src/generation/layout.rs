@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use obelysk_net::backoff::Backoff;
 use obelysk_net::identity::{Id, NodeKeyId};
-use obelysk_net::service::generate::LEFT_OUT;
 use obelysk_net::service::placement::Share;
 use obelysk_net::service::stages::{ToNode, WORKING_MEMORY_FACTOR};
 use obelysk_net::service::supply::{Obstacle, weights_exceed_gpus};
@@ -557,7 +556,7 @@ impl Layout {
         let cause = match offering_hosts
             .find_map(|host| Some((&host.caller.name, self.unusable_reason(host)?)))
         {
-            Some((name, obstacle)) => format!("node {name} {LEFT_OUT} {obstacle}"),
+            Some((name, obstacle)) => format!("node {name} is left out because {obstacle}"),
             None if connected_nodes == 0 => {
                 "none is connected; start some with `obelysk node join`".to_owned()
             }

@@ -7,12 +7,17 @@ use crate::cli::common::home::{Home, name_of, this_program};
 use crate::cli::common::output::Out;
 use obelysk_coordinator::local_cluster::{GpuOptions, LocalCluster};
 use obelysk_node::ModelFolder;
-use obelysk_node::service::generate::{LEFT_OUT, Prompt, Request, Update, generate};
+use obelysk_node::service::generate::{Prompt, Request, Update, generate};
+use obelysk_node::service::supply::{self, Obstacle};
 use obelysk_runtime::cluster::credentials::block_on;
 use obelysk_runtime::cluster::remote::{self, ClusterClient};
 use obelysk_runtime::proving::device::describe;
 use obelysk_sdk::{DeviceChoice, RegisterOptions};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// Interval for checking that the nodes can still load a model.
+const OBSTACLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The GPUs that a command will use. They have passed their test, and are closed again for the nodes.
 pub struct GpuSelection {
@@ -97,26 +102,37 @@ impl LocalGpus {
         let spinner = out.spinner(format!("loading {name}"));
         let mut dialer = self.client.dialer();
         let mut request = Request::new(model.id, vec![Prompt::new(vec![0], 1, None)], Vec::new());
-        // The coordinator would wait for other nodes, but there are none.
-        let (failures, mut failure) = tokio::sync::mpsc::channel(1);
-        let mut on_update = |update: &Update| {
-            if let Update::Status(status) = update
-                && let Some((_, reason)) = status.split_once(LEFT_OUT)
-            {
-                let _ = failures.try_send(reason.trim().to_owned());
-            }
-        };
+        let mut on_update = |_: &Update| {};
         let outcome = block_on(async {
             tokio::select! {
                 outcome = generate(&mut dialer, &mut request, &mut on_update) => {
                     outcome.map_err(|error| error.to_string())
                 }
-                Some(reason) = failure.recv() => Err(reason),
+                // The coordinator would wait for other nodes, but there are none.
+                obstacle = self.obstacle(model) => Err(obstacle.problem()),
                 () = self.cluster.ended() => Err("the nodes have ended".to_owned()),
             }
         })?;
         spinner.finish_and_clear();
         outcome.map_err(|reason| Failure::input(format!("`{name}` cannot be loaded: {reason}")))
+    }
+
+    /// Completes when a node has failed to generate with a model.
+    async fn obstacle(&self, model: &ModelFolder) -> Obstacle {
+        let mut dialer = self.client.dialer();
+        loop {
+            tokio::time::sleep(OBSTACLE_POLL_INTERVAL).await;
+            let overview = supply::overview(&mut dialer, false).await;
+            let nodes = overview.unwrap_or_default().nodes.into_iter();
+            for problem in nodes.flat_map(|node| node.problems) {
+                if problem.model.0 == model.id
+                    && let Obstacle::StageFailed { .. } | Obstacle::TooLittleMemory { .. } =
+                        problem.obstacle
+                {
+                    return problem.obstacle;
+                }
+            }
+        }
     }
 
     /// Completes when the GPUs are lost for good, and the CPU may not take over.

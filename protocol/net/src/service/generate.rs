@@ -34,9 +34,6 @@ pub const FREE_MASKS_SERVICE: &str = "masked/2";
 /// that key.
 #[doc(hidden)]
 pub const DECODING_SERVICE: &str = "decoding/1";
-/// The words of an [`Update::Status`] before the reason why a node that has the model cannot generate.
-#[doc(hidden)]
-pub const LEFT_OUT: &str = "is left out because";
 /// Time to keep reconnecting after losing a coordinator that accepted the request. A restart takes
 /// seconds; a new machine takes minutes.
 pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(600);
