@@ -105,14 +105,16 @@ fn a_lost_gpu_ends_the_checks_and_still_gets_a_report() {
 #[test]
 fn without_a_driver_the_report_is_still_written() {
     let home = TestHome::empty();
-    let usage = home.run(&["node", "doctor", "--full"]).expect(2);
-    assert!(usage.stderr.contains("--device cuda:0"), "{}", usage.stderr);
+    let usage = home
+        .run(&["node", "doctor", "--full", "--device", "cpu"])
+        .expect(2);
+    assert!(usage.stderr.contains("--device cuda"), "{}", usage.stderr);
     assert!(!home.path(DEFAULT_REPORT).exists());
     if probe::driver(0).is_ok() {
         return;
     }
     let printed = home
-        .run(&[&FULL[..], &["--json"]].concat())
+        .run(&["node", "doctor", "--full", "--json"])
         .expect(1)
         .json();
     assert!(!failed_checks(&printed).contains(&"membership"));

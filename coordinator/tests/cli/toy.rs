@@ -173,6 +173,11 @@ impl TestHome {
             .arg(self.path("home"))
             .args(args)
             .stdin(Stdio::null());
+        let has_any = |words: [&str; 2]| words.iter().any(|word| args.contains(word));
+        if has_any(["serve", "join"]) && !has_any(["--device", "--gpu-only"]) {
+            // These commands would otherwise take the real GPUs of the machine that runs the tests.
+            command.env("CUDA_VISIBLE_DEVICES", "");
+        }
         command
     }
 

@@ -395,12 +395,12 @@ pub struct DoctorArgs {
     /// all registered models].
     #[arg(long)]
     pub model: Vec<String>,
-    /// Device that the node will use: cpu, cuda:0, cuda:0,1 or cuda:all. GPUs are inspected even
-    /// with cpu [default: cpu].
+    /// Device that the node will use: cpu, cuda for all GPUs, or a list such as cuda:0,1. GPUs are
+    /// inspected even with cpu [default: cpu].
     #[arg(long, value_name = "DEVICE")]
     pub device: Option<String>,
-    /// Also run every kernel of the selected GPUs against the CPU, measure the GPUs, and write a
-    /// report that can be attached to a public issue. Needs no token and no model.
+    /// Also run every kernel against the CPU, measure the GPUs, and write a report that can be attached
+    /// to a public issue. Checks all GPUs, unless `--device` selects some. Needs no token and no model.
     #[arg(long)]
     pub full: bool,
     /// File to which `--full` writes its report [default: obelysk-gpu-report.json].

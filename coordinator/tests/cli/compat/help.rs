@@ -44,9 +44,11 @@ const HIDDEN_FLAGS: [&str; 6] = [
     "--trees",
 ];
 
-/// The released defaults of resource limits that have since changed. Explicit values keep their
-/// meaning.
-const CHANGED_DEFAULTS: [&str; 3] = [
+/// The released defaults of devices and resource limits that have since changed. Explicit values keep
+/// their meaning.
+const CHANGED_DEFAULTS: [&str; 5] = [
+    "obelysk node join --device defaults to cpu",
+    "obelysk serve --device defaults to cpu",
     "obelysk serve --max-tokens defaults to 1024",
     "obelysk serve --max-proving defaults to 4",
     "obelysk cluster autoscale --nodes-per-machine defaults to 1",

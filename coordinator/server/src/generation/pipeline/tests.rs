@@ -359,6 +359,39 @@ fn a_prompt_starts_from_finished_rows_of_its_own_scope_and_route() {
 }
 
 #[test]
+fn scoring_an_answer_that_was_generated_here_feeds_no_prompt_again() {
+    let mut pipeline = pipeline(&[1, 2]);
+    pipeline.can_fork = true;
+    let generated = pipeline.start(OWN, Prompt::new(vec![5; 20], 3, None), Vec::new());
+    run_until_idle(&mut pipeline);
+    let text = |answer: [u32; 3], is_repeat| {
+        let ids = [&[5; 20][..], &answer].concat();
+        let lengths = circuit::Sequence::greedy(20, 3);
+        Prompt::to_score(&ids, lengths, &penalised(), &[], is_repeat)
+    };
+    let answer = [20, 21, 22];
+    for (owner, text) in [
+        (OTHER.owner, text(answer, true)),
+        (OWN.owner, text(answer, false)),
+        (OWN.owner, text([20, 7, 22], true)),
+    ] {
+        assert_eq!(pipeline.longest_prefix(owner, &text), None);
+    }
+    let rows = pipeline.longest_prefix(OWN.owner, &text(answer, true));
+    assert_eq!(rows, Some(Prefix::new(generated, 19)));
+    let sequence = pipeline.start(OWN, text(answer, true), Vec::new());
+    pipeline.copy_rows(rows.unwrap(), sequence);
+    let (outputs, rounds) = run_until_idle(&mut pipeline);
+    assert_eq!(from_payload(&rounds[0][0].payload), [5, 20, 21]);
+    let scored = PipelineOutput::Scored {
+        sequence,
+        is_last: true,
+        part: exact(0..3),
+    };
+    assert_eq!(outputs, [scored]);
+}
+
+#[test]
 fn a_free_position_is_an_ordinary_token_to_the_stages() {
     let mut pipeline = pipeline(&[1]);
     let mut prompt = Prompt::new(vec![5; 2], 3, None);
