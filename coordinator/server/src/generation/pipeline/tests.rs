@@ -367,7 +367,7 @@ fn scoring_an_answer_that_was_generated_here_feeds_no_prompt_again() {
     let text = |answer: [u32; 3], is_repeat| {
         let ids = [&[5; 20][..], &answer].concat();
         let lengths = circuit::Sequence::greedy(20, 3);
-        Prompt::to_score(&ids, lengths, &penalised(), &[], is_repeat)
+        Prompt::to_score(&ids, lengths, &Decoding::default(), &[], is_repeat)
     };
     let answer = [20, 21, 22];
     for (owner, text) in [
