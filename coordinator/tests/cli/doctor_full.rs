@@ -29,7 +29,7 @@ fn failed_checks(report: &Value) -> Vec<&str> {
 }
 
 #[test]
-#[ignore = "long: runs every kernel on the stand-in GPU"]
+#[ignore = "ci: runs every kernel on the stand-in GPU"]
 fn a_healthy_gpu_passes_and_the_report_lists_every_kernel() {
     let Some(machine) = stand_in() else { return };
     let home = TestHome::empty();
