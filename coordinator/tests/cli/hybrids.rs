@@ -5,7 +5,7 @@ use crate::agents::{parts, tools};
 use crate::compressing::assert_fails;
 use crate::endpoint::Server;
 use crate::journeys::cluster::{Cluster, Machine};
-use crate::receipts::CHAT;
+use crate::receipts::{CHAT, with};
 use crate::scripted;
 use crate::served_chains::{COMPLETIONS, request};
 use crate::stand_in::stand_in;
@@ -45,7 +45,7 @@ fn inherited_tokens(machine: &Machine) -> Vec<u64> {
 
 /// Lets an agent call a strict tool three times through the proxy, and restarts the server before the
 /// last step. `prover_flags` say where the server generates and proves.
-fn run_agent(owner: &Machine, prover_flags: &str) {
+fn run_agent(owner: &Machine, prover_flags: &str, sampling: &Value) {
     let mut messages = vec![
         json!({ "role": "system", "content": "0".repeat(75) }),
         json!({ "role": "user", "content": "T" }),
@@ -66,7 +66,7 @@ fn run_agent(owner: &Machine, prover_flags: &str) {
             let post = ureq::post(format!("http://{}{CHAT}", proxy.address));
             let reply = post
                 .content_type("application/json")
-                .send(request.to_string());
+                .send(with(&request, sampling.clone()).to_string());
             let response = reply.unwrap().body_mut().read_to_string().unwrap();
             let response: Value = response.parse().unwrap();
             assert_eq!(response["obelysk"]["verified"], true, "{response}");
@@ -86,7 +86,7 @@ fn run_agent(owner: &Machine, prover_flags: &str) {
 #[test]
 #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn an_agents_steps_verify_strictly_through_the_proxy_and_inherit() {
-    run_agent(&owner(), "");
+    run_agent(&owner(), "", &json!({}));
 }
 
 #[test]
@@ -99,7 +99,9 @@ fn an_agents_steps_verify_strictly_through_the_proxy_on_a_cluster_with_gpus() {
     cluster.add_nodes(2, Some(&gpu));
     owner.run(&format!("model push tiny {}", cluster.admin));
     let flags = format!("{} --generate-on cluster", cluster.client_flags(&owner));
-    run_agent(&owner, &flags);
+    // Top-p makes the nodes read each answer again, from a copy of its prompt's state.
+    let sampling = json!({ "temperature": 0.2, "top_p": 0.9 });
+    run_agent(&owner, &flags, &sampling);
     let usage = cluster.run("client usage");
     let mut bills = usage.as_array().unwrap().iter();
     let bill = bills.find(|bill| bill["name"] == "buyer").unwrap();
