@@ -28,8 +28,8 @@ pub enum DeviceError {
     /// The run-time compiler (NVRTC) is not installed.
     #[error(
         "no NVRTC on this machine (neither libnvrtc.so.12 nor libnvrtc.so.13 is found): run `pip \
-         install nvidia-cuda-nvrtc-cu12`; if it is installed, activate its virtual environment or \
-         put its folder on LD_LIBRARY_PATH"
+         install nvidia-cuda-nvrtc-cu12`, with `--break-system-packages` if pip asks for that; if it \
+         is installed, activate its virtual environment or put its folder on LD_LIBRARY_PATH"
     )]
     NoCompiler,
     /// The run-time compiler is too old.

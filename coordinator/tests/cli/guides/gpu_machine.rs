@@ -154,10 +154,10 @@ impl Journey {
             - reference.scale(WEIGHT_BYTES)
             + 3 * model.write().len() as u64;
         let disk_bytes = reference.scale(model_cache_limit(UNLIMITED, DISK_BYTES)) + fixed_bytes;
-        let join =
-            format!("node join --share-memory {processes} --fetch-models {disk_bytes} --device");
+        let join = format!(" join --share-memory {processes} --fetch-models {disk_bytes} TOKEN");
         let serve = "coordinator serve --listen 127.0.0.1:0 --config quiet.toml";
-        session.values.insert("node join --device", join);
+        // With its space, this name sorts before `TOKEN`, and so is replaced first.
+        session.values.insert(" join TOKEN", join);
         session.values.insert("coordinator serve", serve.to_owned());
         Self {
             session,

@@ -780,11 +780,15 @@ impl Stage {
             .flatten()
             .ok_or(InferError::Sequence(sequence as usize))?;
         let head = |states: &[i32]| {
-            // If the accelerator has failed for good, the next pass reports it.
-            let accelerated = self.active_offload().and_then(|offload| {
-                logits::on_accelerator(offload.accelerator(), descriptor, source, states).ok()
-            });
-            accelerated.map_or_else(|| logits::on_cpu(descriptor, source, states), Ok)
+            if let Some(offload) = self.active_offload() {
+                match logits::on_accelerator(offload.accelerator(), descriptor, source, states) {
+                    Ok(rows) => return Ok(rows),
+                    Err(error) => offload
+                        .allow_fallback(error)
+                        .map_err(GenerationError::into_infer_error)?,
+                }
+            }
+            logits::on_cpu(descriptor, source, states)
         };
         list_tokens(descriptor, &head, given, tokens.start, &states, progress)
     }
