@@ -16,7 +16,7 @@ from pathlib import Path
 
 import agents
 import model
-from relay import FORGED_FILE, forging_relay
+from relay import FORGED_FILE, LIE, Liar, relay
 
 STEPS = len(model.FILES) + 1
 MAX_NEW_TOKENS = 300
@@ -153,7 +153,7 @@ class Trial:
 
     def forged(self) -> str:
         """The agent runs a changed call if it talks to the dishonest server itself, but not through the proxy."""
-        with forging_relay(self.server_url) as relay_url:
+        with relay(self.server_url) as relay_url:
             unprotected = self.run_agent("unprotected", relay_url)
             check(unprotected.ran_forged_call, "the forgery does not even work without the proxy", unprotected.output)
             outcome, log = self.run_through_proxy("forged", relay_url)
@@ -163,6 +163,20 @@ class Trial:
         check(".function.arguments is" in log, "the proxy did not reject the call's arguments", log)
         check("the proxy rejected a response" in outcome.output, "the agent does not show why it stopped", outcome.output)
         return f"does not run the call, shows the rejection, and exits with {outcome.exit_code}"
+
+    def interrupted(self) -> str:
+        """Nothing that a server says in a turn that then fails gets to the agent, or into a later prompt."""
+        liar, runs = Liar(), 0
+        with relay(self.server_url, liar) as relay_url:
+            # An agent may give up at a failure, so it starts again until it has met them all.
+            while left := len(liar.remaining):
+                runs += 1
+                outcome, log = self.run_through_proxy(f"interrupted-{runs}", relay_url)
+                check(len(liar.remaining) < left, "the agent sent no request with tools", outcome.output)
+                check(LIE not in outcome.output, "the agent got the server's words", outcome.output)
+                check(not any(LIE.encode() in it for it in liar.requests), "a prompt has the server's words", log)
+                liar.requests.clear()
+        return f"no prompt has the server's words, in {runs} runs"
 
 
 def try_agent(obelysk: Obelysk, name: str, published: Path | None) -> None:
@@ -181,7 +195,7 @@ def try_agent(obelysk: Obelysk, name: str, published: Path | None) -> None:
     ):
         timeout_s = PUBLISHED_TIMEOUT_S if published else SCRIPTED_TIMEOUT_S
         trial = Trial(obelysk, agent, registered.name, url, logs, Path(scratch), timeout_s)
-        parts = [trial.honest, trial.forged] if agent.tool.is_shell else [trial.without_proofs, trial.honest]
+        parts = [trial.honest, trial.forged, trial.interrupted] if agent.tool.is_shell else [trial.without_proofs, trial.honest]
         # The other checks also run the agent without the proxy, and the server then refuses so long a prompt.
         for part in [trial.honest] if agent.needs_fine_attention else parts:
             started = time.monotonic()

@@ -78,7 +78,37 @@ class ProxySuite(unittest.TestCase):
             command = [*PROGRAM, *shlex.split(record["command"])[1:], "--strict", "--allow", "server_time"]
             verdict = json.loads(subprocess.run(command, cwd=path.parent, stdout=subprocess.PIPE, check=True).stdout)
             self.assertEqual(verdict["choices"], record["verdict"]["choices"])
-        self.assertEqual(verdict["trusted_checkpoints"], [json.loads(first.read_text())["verdict"]["choices"][0]["checkpoint"]])
+            # The party that hands over the evidence could forge a checkpoint, but not the first step's proof.
+            self.assertEqual(verdict["trusted_checkpoints"], [])
+        self.assertIn(first.parent.name, record["command"])
+
+    def test_a_chat_goes_on_after_a_failed_stream_and_a_damaged_checkpoint(self) -> None:
+        """The first stream ends before its answer, and the client then keeps only its retry's."""
+        answers = iter([lambda stream: stream[: stream.index(b'"finish_reason":"')].rpartition(b"data: ")[0]])
+        self.relay.answer = lambda body: [next(answers, lambda stream: stream)(self.relay.ask(body))]
+        messages: Any = [QUESTION]
+
+        def ask(pieces: list[str]) -> None:
+            for chunk in client.chat.completions.create(model="gpt", messages=messages, stream=True):
+                pieces.append(chunk.choices[0].delta.content or "")
+
+        with self.proxy() as proxy, client_of(proxy) as client:
+            interrupted: list[str] = []
+            with self.assertRaises(openai.APIError):
+                ask(interrupted)
+            self.assertIn("Ok", "".join(interrupted))
+            messages += [{"role": "assistant", "content": "".join(interrupted)}, QUESTION]
+            with self.assertRaisesRegex(openai.BadRequestError, "interrupted before its proof"):
+                ask([])
+            messages[1:], retried = [], []
+            ask(retried)
+            messages += [{"role": "assistant", "content": "".join(retried)}, QUESTION]
+            (checkpoint,) = self.folder.rglob("*.obc")
+            # The security level precedes the id, which does not cover it.
+            data = checkpoint.read_bytes()
+            checkpoint.write_bytes(data[:-36] + (35_000).to_bytes(4, "little") + data[-32:])
+            ask([])
+        self.assertRegex(proxy.log.read_text(), r"inherited_tokens=[1-9]")
 
     def test_responses_with_a_reference_and_a_web_search(self) -> None:
         """The server sees neither."""

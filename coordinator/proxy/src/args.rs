@@ -27,7 +27,7 @@ pub struct ProxyArgs {
     /// File with the server's API key [default: $OBELYSK_API_KEY].
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
-    /// Hold back all text until the turn is proved, not only calls.
+    /// Hold back all text until the turn is proved, even in a chat without tools.
     #[arg(long)]
     pub hold_text: bool,
     /// Code of a warning that does not reject a response, such as `unchecked_weights`. Can be

@@ -5,7 +5,7 @@ use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use hyper::{Response, StatusCode};
 use obelysk_response::reply::{Api, RequestError, error_body};
 use serde_json::{Value, json};
-use std::fmt::Display;
+use std::fmt::{self, Display, Formatter};
 use std::path::{Path, PathBuf};
 
 /// The clients of OpenAI and Anthropic obey this header, whatever the status.
@@ -43,7 +43,10 @@ impl StartError {
 pub(crate) struct ClientError {
     pub status: StatusCode,
     pub code: String,
+    /// The proxy's own words. An agent may put them into its next prompt.
     pub message: String,
+    /// Text that the server has influenced, which only the log gets.
+    detail: Option<String>,
     pub param: Option<String>,
     /// Whether the same request may succeed later.
     pub may_retry: bool,
@@ -56,6 +59,7 @@ impl ClientError {
             status,
             code: code.to_owned(),
             message: message.into(),
+            detail: None,
             param: None,
             may_retry: false,
             retry_after_s: None,
@@ -84,6 +88,11 @@ impl ClientError {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "internal_error", text)
     }
 
+    pub fn with_detail(mut self, detail: impl Display) -> Self {
+        self.detail = Some(detail.to_string());
+        self
+    }
+
     pub const fn retryable(mut self) -> Self {
         self.may_retry = true;
         self
@@ -98,7 +107,9 @@ impl ClientError {
             status if status.is_server_error() => "server_error",
             _ => "invalid_request_error",
         };
-        json!({ "error": { "message": self.message, "type": kind, "param": self.param, "code": self.code } })
+        let hint = (self.detail.as_ref()).map_or("", |_| ". The proxy's log has the details");
+        let message = format!("{}{hint}", self.message);
+        json!({ "error": { "message": message, "type": kind, "param": self.param, "code": self.code } })
     }
 
     pub fn body(&self, api: Api) -> String {
@@ -115,6 +126,16 @@ impl ClientError {
             headers.insert(RETRY_AFTER, seconds.into());
         }
         response
+    }
+}
+
+/// The error as the proxy's own user sees it.
+impl Display for ClientError {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match &self.detail {
+            Some(detail) => write!(f, "{}: {detail}", self.message),
+            None => f.write_str(&self.message),
+        }
     }
 }
 

@@ -75,13 +75,6 @@ impl HoldBack {
     }
 }
 
-/// Returns the length of the part of a whole text that precedes any call's tag.
-pub fn length_before_call(text: &str) -> usize {
-    let mut offsets = text.char_indices().map(|(offset, _)| offset);
-    let found = offsets.find(|&offset| begins_call(&text.as_bytes()[offset..]));
-    found.unwrap_or(text.len())
-}
-
 fn begins_call(text: &[u8]) -> bool {
     call_openings().any(|tag| begins(text, tag.as_bytes()))
 }

@@ -1,8 +1,8 @@
 //! A local proxy that verifies each response of `obelysk serve` before a client can act on it.
 //!
 //! A request in any API becomes a chat request (`prepare`). Its stream is read within limits
-//! (`stream`), and text that cannot be a call goes on at once (`hold`). The proxy verifies that one
-//! exchange (`verify`), and writes the rest of the turn from the verified message (`reply`).
+//! (`stream`), and in a chat without tools, text goes on at once (`hold`, `unproved`). The proxy
+//! verifies that one exchange (`verify`), and writes the rest of the turn from the verified message (`reply`).
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 #![forbid(unsafe_code)]
@@ -24,6 +24,7 @@ mod start;
 mod state;
 mod stream;
 mod turn;
+mod unproved;
 mod upstream;
 mod verify;
 

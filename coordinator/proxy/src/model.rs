@@ -151,9 +151,7 @@ impl Downloader for FileDownloader<'_> {
 
     fn download(&mut self, download: &Download, _: Duration) -> Result<Vec<u8>, ResponseError> {
         let bytes = self.runtime.block_on(self.upstream.download(download));
-        bytes.map_err(|error| {
-            ResponseError::Unavailable(format!("{}: {}", download.name, error.message))
-        })
+        bytes.map_err(|error| ResponseError::Unavailable(format!("{}: {error}", download.name)))
     }
 }
 
@@ -197,10 +195,7 @@ impl Model {
     ) -> Result<Self, StartError> {
         let list = upstream.fetch(Method::GET, "models", MAX_LIST_BYTES, LIST_TIMEOUT);
         let list = runtime.block_on(list).map_err(|error| {
-            StartError::Server(format!(
-                "cannot list the server's models: {}",
-                error.message
-            ))
+            StartError::Server(format!("cannot list the server's models: {error}"))
         })?;
         let list = serde_json::from_slice(&list).unwrap_or_default();
         let (id, offer) = find_offer(&list, &trusted.expected).ok_or_else(|| {

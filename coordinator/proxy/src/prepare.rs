@@ -4,6 +4,7 @@
 use crate::body::RawObject;
 use crate::error::ClientError;
 use crate::proxy::Proxy;
+use crate::unproved::Mark;
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::verdict::scale_warning;
@@ -40,6 +41,8 @@ pub struct Prepared {
     pub sent_at: u64,
     /// The digest of the prompts, if the proxy chose their seed.
     pub seeded_prompt: Option<Digest>,
+    /// Only a request that has one gets text before the proof.
+    pub mark: Option<Mark>,
 }
 
 impl Prepared {
@@ -79,6 +82,11 @@ impl Proxy {
             (request, prompts) = self.read(kind, &body, sent_at)?;
         }
         self.check_verifiable(&request, sent_at)?;
+        if !self.args.allows(WarningCode::UNFINISHED_STREAM) {
+            self.unproved.check(&body)?;
+        }
+        let may_stream = kind == Kind::Chat && request.stream && !self.args.hold_text;
+        let mark = Mark::of_request(&body)?.filter(|_| may_stream);
         let seeded_prompt = self.set_seed(&mut body, &request, &prompts);
         // Without a limit in the request, the server would choose one.
         let own_limit = self.args.max_tokens.map(|tokens| tokens as usize);
@@ -95,6 +103,7 @@ impl Proxy {
             max_tokens,
             sent_at,
             seeded_prompt,
+            mark,
         })
     }
 

@@ -2,10 +2,10 @@
 
 use crate::args::ProxyArgs;
 use crate::error::{ClientError, TurnError};
-use crate::hold::length_before_call;
 use crate::model::Model;
 use crate::seeds::Seeds;
 use crate::state::CheckpointStore;
+use crate::unproved::UnprovedTexts;
 use crate::upstream::Upstream;
 use obelysk_net::watch::WatchExt as _;
 use obelysk_response::reply::ResponseStore;
@@ -36,6 +36,7 @@ pub(crate) struct Proxy {
     pub model: Model,
     pub seeds: Seeds,
     pub checkpoints: CheckpointStore,
+    pub unproved: UnprovedTexts,
     /// The verified responses to which later requests may refer.
     pub responses: ResponseStore,
     /// One permit for each request that may be in progress.
@@ -74,9 +75,7 @@ impl Proxy {
         let show = |severity, text: &str| {
             let text = self.upstream.without_key(text);
             (self.report)(severity, &format!("request {number}: {text}"));
-            text
         };
-        // An agent may put an error's message among the model's texts, so it must quote no call.
         match error {
             TurnError::Rejected(reason) => {
                 // The log must have the reason before any client is referred to it.
@@ -84,9 +83,8 @@ impl Proxy {
                 self.is_rejected.send_replace(true);
                 rejection()
             }
-            TurnError::Failed(mut error) => {
-                error.message = show(Severity::Warning, &error.message);
-                error.message.truncate(length_before_call(&error.message));
+            TurnError::Failed(error) => {
+                show(Severity::Warning, &error.to_string());
                 error
             }
         }

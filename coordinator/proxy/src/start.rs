@@ -6,6 +6,7 @@ use crate::model::{Model, TrustedModel};
 use crate::proxy::{Proxy, Severity};
 use crate::seeds::Seeds;
 use crate::state::{CheckpointStore, private_folder};
+use crate::unproved::UnprovedTexts;
 use crate::upstream::Upstream;
 use crate::{evidence, routes};
 use hyper::service::service_fn;
@@ -85,11 +86,9 @@ pub fn start(
                     that is not exactly the model's";
         report(Severity::Warning, text);
     }
-    // With checkpoints of its own, the evidence gets every proof on which a verdict rests.
-    let checkpoints = match &args.evidence {
-        Some(folder) => CheckpointStore::open(&evidence::open(folder, &model)?)?,
-        None => CheckpointStore::open(&state)?,
-    };
+    if let Some(folder) = &args.evidence {
+        evidence::open(folder, &model)?;
+    }
     let listen_for = |kind| runtime.block_on(async { signal(kind) });
     Ok(Listening {
         address: listener.local_addr().map_err(cannot_listen)?,
@@ -102,7 +101,8 @@ pub fn start(
             upstream,
             model,
             seeds: Seeds::open(&state)?,
-            checkpoints,
+            checkpoints: CheckpointStore::open(&state)?,
+            unproved: UnprovedTexts::open(&state)?,
             responses: Default::default(),
             slots: Arc::new(Semaphore::new(MAX_REQUESTS)),
             request_count: Default::default(),

@@ -4,17 +4,18 @@ use crate::error::StartError;
 use obelysk_files::Access;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::Checkpoint;
-use std::fs::DirBuilder;
+use std::collections::BTreeSet;
+use std::fs::{DirBuilder, DirEntry, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// A checkpoint has 128 KiB at most. A missing one costs only the download of earlier proofs.
-const MAX_CHECKPOINTS: usize = 4096;
-/// The number of new checkpoints after which the oldest are removed again.
+/// The limit on the files of one kind. A checkpoint has 128 KiB at most, and a missing one costs only
+/// the download of earlier proofs.
+const MAX_FILES: usize = 4096;
+/// The number of new files after which the oldest are removed again.
 const PRUNE_INTERVAL: usize = 256;
-const EXTENSION: &str = "obc";
 
 /// Creates a folder for this user alone, or checks that no other can change an existing one.
 pub fn private_folder(path: &Path) -> Result<PathBuf, StartError> {
@@ -30,22 +31,64 @@ pub fn private_folder(path: &Path) -> Result<PathBuf, StartError> {
     Ok(path.to_owned())
 }
 
-/// The checkpoints of the proofs that this user has verified. None stays in memory.
-pub struct CheckpointStore {
+/// A private folder that keeps only its newest files. Several proxies can share it.
+pub struct RecentFiles {
     folder: PathBuf,
-    saved_count: AtomicUsize,
+    added_count: AtomicUsize,
 }
 
-impl CheckpointStore {
-    pub fn open(parent: &Path) -> Result<Self, StartError> {
+impl RecentFiles {
+    pub fn open(folder: &Path) -> Result<Self, StartError> {
         Ok(Self {
-            folder: private_folder(&parent.join("checkpoints"))?,
-            saved_count: AtomicUsize::new(0),
+            folder: private_folder(folder)?,
+            added_count: AtomicUsize::new(0),
         })
     }
 
+    pub fn names(&self) -> io::Result<BTreeSet<String>> {
+        let entries = self.folder.read_dir()?;
+        let name = |entry: DirEntry| entry.file_name().to_string_lossy().into_owned();
+        entries.map(|entry| entry.map(name)).collect()
+    }
+
+    /// Creates an empty file, or makes it the newest. It does not wait for the disk.
+    pub fn touch(&self, name: &str) -> io::Result<()> {
+        File::create(self.folder.join(name))?;
+        self.count_addition()
+    }
+
+    pub fn remove(&self, name: &str) {
+        // It may never have been created, or another proxy may have removed it.
+        let _ = std::fs::remove_file(self.folder.join(name));
+    }
+
+    fn count_addition(&self) -> io::Result<()> {
+        let earlier = self.added_count.fetch_add(1, Ordering::Relaxed);
+        if !earlier.is_multiple_of(PRUNE_INTERVAL) {
+            return Ok(());
+        }
+        let modified = |name: &str| self.folder.join(name).metadata()?.modified();
+        let mut files: Vec<_> = (self.names()?.into_iter())
+            .filter_map(|name| Some((modified(&name).ok()?, name)))
+            .collect();
+        files.sort();
+        for (_, name) in files.iter().rev().skip(MAX_FILES) {
+            self.remove(name);
+        }
+        Ok(())
+    }
+}
+
+/// The checkpoints of the proofs that this user has verified. None stays in memory.
+pub struct CheckpointStore(RecentFiles);
+
+impl CheckpointStore {
+    pub fn open(state: &Path) -> Result<Self, StartError> {
+        RecentFiles::open(&state.join("checkpoints")).map(Self)
+    }
+
     fn path(&self, id: &Digest) -> PathBuf {
-        self.folder.join(hex::encode(id)).with_extension(EXTENSION)
+        self.0.folder.join(format!("{}.obc", hex::encode(id)))
     }
 
     /// Returns a checkpoint. A damaged file counts as missing, so that its proof is verified again.
@@ -56,24 +99,6 @@ impl CheckpointStore {
     pub fn save(&self, checkpoint: &Checkpoint) -> io::Result<()> {
         let path = self.path(checkpoint.id());
         obelysk_files::replace(&path, &checkpoint.write(), Access::Private)?;
-        let earlier = self.saved_count.fetch_add(1, Ordering::Relaxed);
-        if earlier.is_multiple_of(PRUNE_INTERVAL) {
-            self.prune()?;
-        }
-        Ok(())
-    }
-
-    fn prune(&self) -> io::Result<()> {
-        let entries = self.folder.read_dir()?.flatten();
-        let mut files: Vec<_> = entries
-            .filter(|entry| entry.path().extension().is_some_and(|it| it == EXTENSION))
-            .filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path())))
-            .collect();
-        files.sort();
-        for (_, path) in files.iter().rev().skip(MAX_CHECKPOINTS) {
-            // Another proxy may have removed it.
-            let _ = std::fs::remove_file(path);
-        }
-        Ok(())
+        self.0.count_addition()
     }
 }

@@ -95,11 +95,11 @@ fn parsed_size(json: &[u8]) -> usize {
 }
 
 impl ReceivedStream {
-    pub fn new(prepared: &Prepared, holds_text: bool) -> Self {
+    pub fn new(prepared: &Prepared) -> Self {
         let request = &prepared.request;
         let mut choices = Vec::new();
         choices.resize_with(prepared.choice_count(), ReceivedChoice::default);
-        if holds_text {
+        if prepared.mark.is_none() {
             choices.iter_mut().for_each(|choice| choice.text.hold());
         }
         let options = request.token_options;

@@ -35,8 +35,7 @@ pub struct Turn {
 impl Turn {
     /// Runs the turn, whose last update is its outcome. Dropping the future cancels it.
     pub async fn run(self, updates: mpsc::Sender<Update>) {
-        let holds_text = self.proxy.args.hold_text || !self.prepared.request.stream;
-        let mut stream = ReceivedStream::new(&self.prepared, holds_text);
+        let mut stream = ReceivedStream::new(&self.prepared);
         let interruption = self.receive(&mut stream, &updates).await.err();
         let (waiter, _waiting) = oneshot::channel();
         // This thread also acts on a rejection, so that none is lost if the client has just left.
@@ -71,6 +70,7 @@ impl Turn {
         }
         // The receiver outlives this future.
         let _ = updates.send(Update::Started).await;
+        let mut unwritten_mark = self.prepared.mark.as_ref();
         while !stream.is_done {
             let bytes = timeout_at(deadline, response.chunk()).await;
             let bytes = (bytes.map_err(timed_out)?).map_err(|error| upstream.lost(&error))?;
@@ -81,6 +81,9 @@ impl Turn {
             let chunk_count = stream.chunk_count;
             let pieces = stream.push(&bytes, upstream)?;
             if !pieces.is_empty() {
+                if let Some(mark) = unwritten_mark.take() {
+                    self.proxy.unproved.mark(mark)?;
+                }
                 let _ = updates.send(Update::Text(pieces)).await;
             }
             // A server could send keep-alives for ever, but the number of its chunks is limited.
@@ -104,6 +107,7 @@ impl Turn {
         let started = Instant::now();
         let verification = Verification::new(proxy, self.number, prepared, stream, waiter);
         let mut verified = verification.run(interruption)?;
+        proxy.unproved.record(&verified, prepared.mark.as_ref())?;
         if proxy.model.offer.level.is_none() {
             replace_call_ids(&mut verified, prepared);
         }

@@ -22,8 +22,24 @@ const MAX_ERROR_BYTES: u64 = 64 << 10;
 const ERROR_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest messages of `serve` have about half as many characters.
 const MAX_QUOTED_CHARS: usize = 800;
-/// Maximum length of an error's `code` and `param`.
-const MAX_NAME_BYTES: usize = 64;
+/// The server's error codes on which clients act, each with the message that they get for it.
+const KNOWN_ERRORS: [(&str, &str); 7] = [
+    // Agents recognise this one by its words, and then shorten their history.
+    (
+        "context_length_exceeded",
+        "This model's maximum context length is too small for the request (context length exceeded)",
+    ),
+    ("insufficient_quota", "the API key's quota is used up"),
+    ("invalid_api_key", "the server refuses the API key"),
+    ("model_not_found", "the server lacks the model"),
+    ("proof_queue_full", "the server is behind with its proofs"),
+    (
+        "rate_limit_exceeded",
+        "the API key has reached a rate limit",
+    ),
+    ("server_busy", "the server is busy"),
+];
+const OTHER_ERROR: (&str, &str) = ("upstream_error", "the server did not answer the request");
 /// The longest `Retry-After` that is passed on.
 const MAX_RETRY_AFTER_S: u32 = 300;
 
@@ -181,19 +197,14 @@ impl Upstream {
 
     /// Converts the `error` of a response or a chunk.
     pub fn quote_error(&self, status: StatusCode, error: &Value) -> ClientError {
-        let is_plain = |name: &String| {
-            let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.[]".contains(&byte);
-            name.len() <= MAX_NAME_BYTES && name.bytes().all(is_allowed)
-        };
-        let name = |value: &Value| value.as_str().map(|it| self.quote(it)).filter(is_plain);
+        let mut known = KNOWN_ERRORS.into_iter();
+        let (code, text) = (known.find(|(code, _)| error["code"] == *code)).unwrap_or(OTHER_ERROR);
         let message = error["message"].as_str().map(|text| self.quote(text));
         let message = message.unwrap_or_else(|| format!("status {}", status.as_u16()));
-        let code = name(&error["code"]).unwrap_or_else(|| "upstream_error".to_owned());
-        ClientError {
-            param: name(&error["param"]),
-            may_retry: status.is_server_error() || matches!(status.as_u16(), 408 | 409 | 429),
-            ..ClientError::new(status, &code, format!("the server says: {message}"))
-        }
+        let mut error =
+            ClientError::new(status, code, text).with_detail(format!("it says: {message}"));
+        error.may_retry = status.is_server_error() || matches!(status.as_u16(), 408 | 409 | 429);
+        error
     }
 
     /// Removes the key from a text that the server has influenced.
@@ -217,8 +228,10 @@ impl Upstream {
     /// Returns the error for a connection that has failed.
     pub fn lost(&self, error: &reqwest::Error) -> ClientError {
         let cause = self.quote(&root_cause(error));
-        let text = format!("the connection to {} failed: {cause}", self.base);
-        ClientError::upstream("upstream_unreachable", text).retryable()
+        let text = format!("the connection to {} failed", self.base);
+        ClientError::upstream("upstream_unreachable", text)
+            .with_detail(cause)
+            .retryable()
     }
 }
 

@@ -8,12 +8,13 @@ use crate::stream::ReceivedStream;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::Checkpoint;
 use obelysk_response::reply::{Api, Kind};
-use obelysk_response::verify::download::{Downloader, TimeLimit};
+use obelysk_response::verify::download::{Downloader, TimeLimit, is_away_status};
 use obelysk_response::verify::{
     Download, Exchange, Mismatch, ResponseError, ResponseOptions, VerifiedResponse,
 };
 use obelysk_response::warnings::{RefusedWarnings, WarningCode, WarningPolicy};
 use serde_json::{Value, json};
+use std::fmt::Display;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -41,6 +42,7 @@ pub struct Verification<'a> {
     loaded: Vec<Digest>,
     /// The error for the client, if a download has stopped for a reason of the proxy's.
     failure: Option<ClientError>,
+    is_server_away: bool,
 }
 
 impl<'a> Verification<'a> {
@@ -61,6 +63,7 @@ impl<'a> Verification<'a> {
             record: None,
             loaded: Vec::new(),
             failure: None,
+            is_server_away: false,
         }
     }
 
@@ -79,14 +82,14 @@ impl<'a> Verification<'a> {
         let Some(record) = self.record else {
             return outcome;
         };
-        let reason = |text| proxy.upstream.without_key(text);
+        let reason = |text: &str| proxy.upstream.without_key(text);
         let written = record.finish(match &outcome {
             Ok(verified) => json!({ "outcome": "verified", "verdict": verified }),
             Err(TurnError::Rejected(text)) => {
                 json!({ "outcome": "rejected", "reason": reason(text) })
             }
             Err(TurnError::Failed(error)) => {
-                json!({ "outcome": "failed", "reason": reason(&error.message) })
+                json!({ "outcome": "failed", "reason": reason(&error.to_string()) })
             }
         });
         let verified = outcome?;
@@ -124,10 +127,15 @@ impl<'a> Verification<'a> {
         let mut checkpoints = Vec::new();
         let outcome = exchange.verify_with(&model.evidence(), &mut checkpoints, limit, self);
         checkpoints.retain(|checkpoint| !self.loaded.contains(checkpoint.id()));
-        if let Err(error) = checkpoints
-            .iter()
-            .try_for_each(|it| proxy.checkpoints.save(it))
-        {
+        // The proofs of several choices can continue each other in any order.
+        let is_chain = outcome.is_ok() && self.prepared.choice_count() == 1;
+        let save = |checkpoint: &Checkpoint| {
+            if let Some(record) = self.record.as_ref().filter(|_| is_chain) {
+                record.save_origin(checkpoint.id())?;
+            }
+            proxy.checkpoints.save(checkpoint)
+        };
+        if let Err(error) = checkpoints.iter().try_for_each(save) {
             proxy.notice(format!(
                 "cannot store a checkpoint, so each step needs all earlier proofs: {}",
                 error.kind()
@@ -169,30 +177,34 @@ impl<'a> Verification<'a> {
     fn judge(&mut self, error: ResponseError) -> TurnError {
         let failure = match error {
             ResponseError::Rejected(mismatch @ Mismatch::Time(_)) => {
-                ClientError::upstream("server_time", format!("{mismatch}: check both clocks"))
+                let text = "the server's time differs from the proxy's: check both clocks";
+                ClientError::upstream("server_time", text).with_detail(mismatch)
             }
             ResponseError::Rejected(Mismatch::Warnings(refused)) => {
                 return judge_warnings(&refused);
             }
             ResponseError::Rejected(mismatch) => return TurnError::Rejected(mismatch.to_string()),
-            ResponseError::Unusable(reason) => ClientError::upstream("unverifiable", reason),
-            error => self.failure.take().unwrap_or_else(|| {
-                ClientError::upstream("proof_unavailable", error.to_string()).retryable()
-            }),
+            ResponseError::Unusable(reason) => {
+                let text = "the server's response cannot be verified";
+                ClientError::upstream("unverifiable", text).with_detail(reason)
+            }
+            error => (self.failure.take()).unwrap_or_else(|| proof_unavailable(error)),
         };
         failure.into()
     }
 
     fn fetch(&mut self, download: &Download, time_left: Duration) -> Result<Vec<u8>, ClientError> {
         let proxy = self.proxy;
+        self.failure = None;
+        self.is_server_away = false;
         let bytes = Handle::current().block_on(async {
             tokio::select! {
                 biased;
                 () = self.waiter.closed() => Err(ClientError::upstream("cancelled", "its proof is no longer needed")),
                 () = tokio::time::sleep(time_left) => Err(ClientError::timeout(proxy.args.timeout)),
                 bytes = proxy.upstream.download(download) => bytes.map_err(|error| {
-                    let text = format!("cannot get the proof: {}", error.message);
-                    ClientError::upstream("proof_unavailable", text).retryable()
+                    self.is_server_away = error.may_retry && is_away_status(error.status.as_u16());
+                    proof_unavailable(error)
                 }),
             }
         })?;
@@ -214,6 +226,12 @@ impl<'a> Verification<'a> {
     }
 }
 
+fn proof_unavailable(detail: impl Display) -> ClientError {
+    ClientError::upstream("proof_unavailable", "cannot get the proof")
+        .with_detail(detail)
+        .retryable()
+}
+
 fn judge_warnings(refused: &RefusedWarnings) -> TurnError {
     let codes = refused.codes();
     match codes {
@@ -224,7 +242,8 @@ fn judge_warnings(refused: &RefusedWarnings) -> TurnError {
             ClientError::refusal("context_length_exceeded", text).into()
         }
         [first, ..] if codes.iter().all(|code| BLAMELESS_WARNINGS.contains(code)) => {
-            unverifiable(*first, &refused.to_string()).into()
+            let problem = format!("the response has the warning `{first}`");
+            unverifiable(*first, &problem).with_detail(refused).into()
         }
         _ => TurnError::Rejected(refused.to_string()),
     }
@@ -241,13 +260,18 @@ impl Downloader for Verification<'_> {
         time_left: Duration,
     ) -> Result<Vec<u8>, ResponseError> {
         self.fetch(download, time_left)
-            .map_err(|error| ResponseError::Unavailable(self.failure.insert(error).message.clone()))
+            .map_err(|error| ResponseError::Unavailable(self.failure.insert(error).to_string()))
+    }
+
+    fn is_server_away(&self) -> bool {
+        self.is_server_away
     }
 
     fn stored_checkpoint(&mut self, id: &Digest) -> Option<Checkpoint> {
         let checkpoint = self.proxy.checkpoints.get(id)?;
         if let Some(record) = &mut self.record {
-            record.add_checkpoint(&checkpoint).ok()?;
+            // Otherwise the proofs are downloaded again, so that the evidence gets them.
+            record.add_earlier_proofs(id)?;
         }
         self.loaded.push(*id);
         Some(checkpoint)

@@ -23,7 +23,12 @@ pub fn chat(stream: bool) -> Value {
     })
 }
 
-/// Returns that request with its route, in each API.
+/// Returns a request whose text streams before its proof. No recorded stream answers it.
+pub fn chat_without_tools() -> Value {
+    json!({ "model": "any", "stream": true, "messages": [{ "role": "user", "content": "Hi" }] })
+}
+
+/// Returns the request of [`chat`] with its route, in each API.
 pub fn in_all_apis(stream: bool) -> [(&'static str, Value); 3] {
     let responses = json!({
         "model": "any", "stream": stream, "input": "Hi",

@@ -1,6 +1,6 @@
 //! Tests servers that cheat, fail or never stop, and which of them end all service.
 
-use crate::client::{CHAT, KEY, Proxy, chat, in_all_apis};
+use crate::client::{CHAT, KEY, Proxy, chat, chat_without_tools, in_all_apis};
 use crate::server::{
     self, PROOF, event, honest_stream, is_about_proof, is_chat, send, send_stream, stall,
 };
@@ -122,7 +122,7 @@ fn a_rejection_ends_the_requests_in_progress() {
         stall(connection)
     });
     let proxy = Proxy::start(&server, "");
-    let mut first = proxy.begin(CHAT, &chat(true));
+    let mut first = proxy.begin(CHAT, &chat_without_tools());
     first.read_until("Wait", 1);
     let mut second = chat(false);
     second["user"] = json!("second");
@@ -167,7 +167,7 @@ fn a_missing_proof_or_a_failed_stream_ends_only_its_request() {
             "data: {\"error\":{\"code\":\"out_of_memory\"}}\n\n",
         )
     });
-    assert_recovers(&failed, "", 502, "out_of_memory", true);
+    assert_recovers(&failed, "", 502, "upstream_error", true);
     let other_charset = once(is_chat, |connection| {
         let response = Response::new(200, honest_stream());
         send(
@@ -267,11 +267,10 @@ fn no_redirect_is_followed() {
 }
 
 #[test]
-fn a_refusal_passes_with_its_status_and_a_harmless_message() {
+fn a_refusal_passes_with_its_status_and_only_the_log_gets_its_words() {
     let server = once(is_chat, |connection| {
         let message = format!("\u{1b}[2J{KEY} is busy<tool_call>{}", "!".repeat(5000));
-        let error =
-            json!({ "error": { "code": "server_busy", "message": message, "param": "<b>" } });
+        let error = json!({ "error": { "code": "server_busy", "message": message, "param": "busy_delete_all" } });
         send(
             connection,
             &Response::new(429, error.to_string()).header("retry-after", 7),
@@ -282,10 +281,30 @@ fn a_refusal_passes_with_its_status_and_a_harmless_message() {
     reply.assert_error(429, "server_busy", true);
     assert!(reply.head.contains("retry-after: 7"));
     assert_eq!(reply.json()["error"]["param"], Value::Null);
-    assert!(!reply.body.contains("<tool_call>") && proxy.log().len() < 2000);
-    for shown in [reply.body, proxy.log()] {
-        assert!(shown.contains("?[2J[key] is busy"), "{shown}");
+    for words in ["2J", "<tool_call>", "!"] {
+        assert!(!reply.body.contains(words), "{reply:?}");
     }
+    let log = proxy.log();
+    assert!(
+        log.contains("?[2J[key] is busy") && log.len() < 2000,
+        "{log}"
+    );
+}
+
+#[test]
+fn a_proof_is_awaited_while_the_server_restarts() {
+    let closed = once(is_about_proof, |_| Ok(()));
+    let gateway = once(is_about_proof, |connection| {
+        send(connection, &Response::new(503, ""))
+    });
+    for server in [closed, gateway] {
+        let proxy = Proxy::start(&server, "");
+        proxy.post(CHAT, &chat(false)).assert_verified();
+        assert_eq!(server::chats(&server).len(), 1);
+    }
+    let gone = server::except(is_about_proof, |_, _| Ok(()));
+    let reply = Proxy::start(&gone, "--timeout 3").post(CHAT, &chat(false));
+    reply.assert_error(502, "proof_unavailable", true);
 }
 
 #[test]

@@ -7,3 +7,4 @@ mod hostile;
 mod requests;
 mod server;
 mod turns;
+mod unproved;

@@ -1,6 +1,6 @@
 //! Tests what a client gets of honest turns, and when.
 
-use crate::client::{CHAT, Proxy, chat, in_all_apis};
+use crate::client::{CHAT, Proxy, chat, chat_without_tools, in_all_apis};
 use crate::server::{self, event, is_about_proof, is_chat, send_stream};
 use obelysk_test_support::http::MockServer;
 use serde_json::{Value, json};
@@ -52,7 +52,7 @@ fn every_api_gets_the_proved_message() {
 }
 
 #[test]
-fn a_stream_gets_text_and_keep_alives_before_the_proof_and_the_rest_after_it() {
+fn a_stream_with_tools_gets_only_keep_alives_before_the_proof() {
     let (server, barrier) = late_prover();
     let proxy = Proxy::start(&server, "--keep-alive 1");
     let keep_alives = [
@@ -63,9 +63,8 @@ fn a_stream_gets_text_and_keep_alives_before_the_proof_and_the_rest_after_it() {
     let endings = ["data: [DONE]", "response.completed", "message_stop"];
     for (index, (path, body)) in in_all_apis(true).into_iter().enumerate() {
         let mut connection = proxy.begin(path, &body);
-        connection.read_until(r#""Not ""#, 1);
         let early = connection.read_until(keep_alives[index], 2);
-        for held in ["euros", "Caf", "<tool_call", endings[index]] {
+        for held in ["Not", "euros", "Caf", "<tool_call", endings[index]] {
             assert!(!early.contains(held), "{held} in {early}");
         }
         barrier.wait();
@@ -78,16 +77,6 @@ fn a_stream_gets_text_and_keep_alives_before_the_proof_and_the_rest_after_it() {
             assert_eq!(reply.streamed("content"), CONTENT);
         }
     }
-}
-
-#[test]
-fn a_flag_holds_all_text() {
-    let (server, barrier) = late_prover();
-    let proxy = Proxy::start(&server, "--keep-alive 1 --hold-text");
-    let mut connection = proxy.begin(CHAT, &chat(true));
-    assert!(!connection.read_until(r#""delta":{}"#, 2).contains("Not"));
-    barrier.wait();
-    assert_eq!(connection.finish().streamed("reasoning"), REASONING);
 }
 
 #[test]
@@ -142,7 +131,7 @@ fn a_call_in_the_text_is_held_however_it_is_split() {
         ("content", "If a < b, then Vec<T> is [1] or {2}.", ""),
         ("reasoning", "I could ", "<tool_call>{}"),
     ] {
-        let mut request = chat(true);
+        let mut request = chat_without_tools();
         request["user"] = json!(format!("{field}:{released}{held}"));
         let reply = proxy.post(CHAT, &request);
         assert_eq!(reply.streamed(field), released);

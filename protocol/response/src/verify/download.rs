@@ -11,6 +11,15 @@ use std::time::Duration;
 
 /// The time after which progress no longer counts, because a server can report it for ever.
 const MAX_EXTENDED_TIME: Duration = Duration::from_secs(24 * 3600);
+/// The pause before a download is repeated for a server that is away.
+const RETRY_DELAY_S: u64 = 1;
+
+/// Returns whether a server, or the gateway in front of it, responds with this status while it restarts.
+#[doc(hidden)]
+#[must_use]
+pub const fn is_away_status(status: u16) -> bool {
+    matches!(status, 502..=504)
+}
 
 /// The source of the files that a verifier lacks.
 pub trait Downloader {
@@ -26,6 +35,12 @@ pub trait Downloader {
         download: &Download,
         time_left: Duration,
     ) -> Result<Vec<u8>, ResponseError>;
+
+    /// Returns whether the last download failed as it does while a server restarts. It is then
+    /// repeated, because the server proves its logged answers once it is back.
+    fn is_server_away(&self) -> bool {
+        false
+    }
 
     /// Returns the checkpoint with this id, if the caller has stored it after verifying its proof.
     fn stored_checkpoint(&mut self, _id: &Digest) -> Option<Checkpoint> {
@@ -76,7 +91,7 @@ impl Exchange {
             if checkpoints.len() > known {
                 deadline.extend(downloader.now());
             }
-            for download in downloads {
+            for mut download in downloads {
                 if let Some(name) = &download.discard {
                     downloaded.remove(name);
                 }
@@ -85,8 +100,15 @@ impl Exchange {
                     continue;
                 }
                 deadline.follow(&download, downloader.now());
-                let time_left = deadline.time_left(downloader.now());
-                let bytes = downloader.download(&download, time_left)?;
+                let bytes = loop {
+                    let outcome =
+                        downloader.download(&download, deadline.time_left(downloader.now()));
+                    let has_time = deadline.time_left(downloader.now()).as_secs() > RETRY_DELAY_S;
+                    if outcome.is_ok() || !has_time || !downloader.is_server_away() {
+                        break outcome?;
+                    }
+                    download.delay_s = RETRY_DELAY_S;
+                };
                 downloaded.insert(download.name, bytes);
             }
         }

@@ -4,6 +4,7 @@ use crate::circuit::continued::MAX_CONTINUED_TOKENS;
 use crate::circuit::int16::delta;
 use crate::circuit::passes::MAX_SEGMENTS;
 use crate::transcript::{Blake2s, Digest, Transcript};
+use crate::verifier::aggregate::MINIMUM_SECURITY_BITS;
 use crate::verifier::bytes::{BytesError, Reader, put_count};
 use crate::verifier::error::VerifyError;
 use std::sync::Arc;
@@ -179,7 +180,14 @@ impl Checkpoint {
             ));
         }
         match Self::read_fields(&mut reader, format) {
-            Ok(read) if reader.rest() == read.id && read.has_valid_slots() => Ok(read),
+            // The id does not cover the level. No verdict writes one that would reject the next proof.
+            Ok(read)
+                if reader.rest() == read.id
+                    && read.has_valid_slots()
+                    && read.security_bits() >= MINIMUM_SECURITY_BITS =>
+            {
+                Ok(read)
+            }
             _ => reject("the checkpoint is damaged: verify its proofs again".into()),
         }
     }
@@ -257,13 +265,16 @@ mod tests {
         let bytes = checkpoint.write();
         assert_eq!(Checkpoint::read(&bytes).as_ref(), Ok(&checkpoint));
         assert!(Checkpoint::read(&[&bytes[..], &[0]].concat()).is_err());
+        assert!(Checkpoint::read(&checkpoint.clone().with_security_bits(35.0).write()).is_err());
         for (at, byte) in bytes.iter().enumerate() {
             assert!(Checkpoint::read(&bytes[..at]).is_err());
             let mut damaged = bytes.clone();
             damaged[at] = !byte;
-            // Only the security level may still be read.
-            let read = Checkpoint::read(&damaged);
-            assert!(read.is_err() || read.is_ok_and(|read| read.id() == checkpoint.id()));
+            // Only the security level may still be read, and never as one that rejects a proof.
+            if let Ok(read) = Checkpoint::read(&damaged) {
+                assert_eq!(read.id(), checkpoint.id());
+                assert!(read.security_bits() >= MINIMUM_SECURITY_BITS);
+            }
         }
     }
 }

@@ -17,6 +17,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use ureq::Agent;
+use ureq::http::StatusCode;
 
 /// The default time for proving and all downloads.
 const DEFAULT_TIME_LIMIT: TimeLimit = TimeLimit::WithoutProgress(Duration::from_secs(600));
@@ -240,6 +241,8 @@ impl ResponseVerifier {
             verifier: self,
             agent: None,
             started: Instant::now(),
+            was_reached: false,
+            is_server_away: false,
         };
         exchange.verify_with(&given, checkpoints, limit, &mut connection)
     }
@@ -294,9 +297,9 @@ impl ResponseVerifier {
         url: &str,
         download: &Download,
         time_left: Duration,
-    ) -> io::Result<Vec<u8>> {
+    ) -> Result<Vec<u8>, DownloadError> {
         if time_left.is_zero() {
-            return Err(io::ErrorKind::TimedOut.into());
+            return Err(io::Error::from(io::ErrorKind::TimedOut).into());
         }
         let mut request = ureq::http::Request::builder()
             .method(download.method)
@@ -310,18 +313,29 @@ impl ResponseVerifier {
             .configure_request(request.body(()).map_err(io::Error::other)?)
             .timeout_global(Some(time_left.min(Duration::from_secs(download.timeout_s))))
             .build();
-        let (head, body) = agent.run(request).map_err(io::Error::other)?.into_parts();
+        let (head, body) = agent
+            .run(request)
+            .map_err(ureq::Error::into_io)?
+            .into_parts();
         if head.status != 200 {
             let body = read_at_most(body.into_reader(), MAX_ERROR_BYTES).unwrap_or_default();
             let body: Value = serde_json::from_slice(&body).unwrap_or_default();
             let message = body["error"]["message"].as_str().unwrap_or_default();
-            return Err(io::Error::other(format!("{} {message}", head.status)));
+            return Err(DownloadError::Status(head.status, message.to_owned()));
         }
         if body.content_length() > Some(download.max_bytes) {
-            return Err(too_large(download.max_bytes));
+            return Err(too_large(download.max_bytes).into());
         }
-        read_at_most(body.into_reader(), download.max_bytes)
+        Ok(read_at_most(body.into_reader(), download.max_bytes)?)
     }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum DownloadError {
+    #[error("{0} {1}")]
+    Status(StatusCode, String),
+    #[error(transparent)]
+    Connection(#[from] io::Error),
 }
 
 /// Downloads from a verifier's server.
@@ -329,6 +343,9 @@ struct Connection<'a> {
     verifier: &'a ResponseVerifier,
     agent: Option<Agent>,
     started: Instant,
+    /// Until a connection has been made, a refused one more likely means a wrong address than a restart.
+    was_reached: bool,
+    is_server_away: bool,
 }
 
 impl Downloader for Connection<'_> {
@@ -351,11 +368,25 @@ impl Downloader for Connection<'_> {
         std::thread::sleep(delay);
         let url = format!("{base_url}/{}", download.path);
         let agent = self.agent.get_or_insert_with(new_agent);
-        self.verifier
-            .download(agent, &url, download, time_left.saturating_sub(delay))
-            .map_err(|error| {
-                ResponseError::Unavailable(format!("{url}: {}", printable(&error.to_string())))
-            })
+        let outcome =
+            (self.verifier).download(agent, &url, download, time_left.saturating_sub(delay));
+        self.is_server_away = match &outcome {
+            Ok(_) => false,
+            Err(DownloadError::Status(status, _)) => is_away_status(status.as_u16()),
+            Err(DownloadError::Connection(error)) => match error.kind() {
+                io::ErrorKind::ConnectionRefused => self.was_reached,
+                io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof => true,
+                _ => false,
+            },
+        };
+        self.was_reached |= outcome.is_ok() || self.is_server_away;
+        outcome.map_err(|error| {
+            ResponseError::Unavailable(format!("{url}: {}", printable(&error.to_string())))
+        })
+    }
+
+    fn is_server_away(&self) -> bool {
+        self.is_server_away
     }
 }
 
