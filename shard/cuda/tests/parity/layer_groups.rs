@@ -494,7 +494,10 @@ fn a_group_downloads_only_its_pruned_tree_and_streams_when_memory_is_short() {
                 );
             }
         };
-        group.unwrap().prove(&input.into(), &on_event).unwrap();
+        group
+            .unwrap()
+            .prove(&input.clone().into(), &on_event)
+            .unwrap();
         device.take_driver_calls().launches
     };
     assert_eq!(prove(16)["merge_columns"], 4);
