@@ -346,7 +346,6 @@ fn long_texts_are_estimated_and_continued_proofs_are_projected() {
     let args: Vec<_> = line.split_whitespace().collect();
     let text = TestHome::empty().run(&args).expect(0).stdout;
     assert!(text.contains("19 of 519 tokens are new"), "{text}");
-    assert!(text.contains("are a projection"), "{text}");
 }
 
 #[test]

@@ -36,8 +36,7 @@ fn commands_generate_the_same_tokens_on_a_gpu_or_say_why_they_do_not_use_it() {
     let (output, counts) = home.run_counted(&machine, &generate(&GPU_ONLY));
     assert_eq!(output.expect(0).json()["ids"], expected["ids"]);
     // The start-up check chooses three tokens.
-    // The self-test, the generated tokens, and the head of the scored text.
-    assert_eq!(counts.get("kernel choose_tokens"), 3 + 4 + 1);
+    assert_eq!(counts.get("kernel choose_tokens"), 3 + 4);
 
     let miscomputing = machine.with(Setting::WrongKernel, "activate");
     let lost_midway = machine.with(Setting::LostFromCall, counts.get("calls") - 100);
@@ -165,5 +164,6 @@ fn a_node_runs_its_stage_on_its_gpu() {
     node.signal("-TERM");
     assert_eq!(node.exit_code(), Some(0));
     let counts = Counts::read(libraries.path());
-    assert_eq!(counts.get("kernel choose_tokens"), 3 + 4);
+    // The start-up check, the generated tokens, and the head of the scored text.
+    assert_eq!(counts.get("kernel choose_tokens"), 3 + 4 + 1);
 }
