@@ -119,6 +119,10 @@ impl Proxy {
         }
         if let Some(level) = offer.level {
             body.set(OLDEST_VERIFIER, level);
+            // Others may have the same API key. Servers without levels do not know this field.
+            if body.get("cache_salt").is_null() {
+                body.set("cache_salt", self.seeds.salt());
+            }
         }
         if offer.continued_proofs {
             body.set("continued_proofs", true);

@@ -65,6 +65,11 @@ impl Seeds {
         blake3::keyed_hash(&self.secret, &input).into()
     }
 
+    /// Returns the `cache_salt` of this state folder, which keeps its proofs apart from other people's.
+    pub fn salt(&self) -> String {
+        hex::encode(&blake3::derive_key("obelysk proxy salt", &self.secret)[..16])
+    }
+
     /// Records a verified answer, after which the prompt gets a new seed.
     pub fn advance(&self, prompt: &Digest) {
         let mut counts = self.counts();
