@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+import tempfile
 import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
@@ -84,14 +85,14 @@ def post_together(recorder: obelysk.Recorder, client_class: Any, cases: list[dic
 
 
 class Additions(unittest.TestCase):
-    """The level and the seed."""
+    """The level, the salt and the seed."""
 
     def test_nothing_else_changes_and_the_recording_has_them(self) -> None:
         """The server is asked once, with the request's credentials."""
         for client_class in CLIENTS:
             recorder = start()
             for case, body in zip(TABLE["cases"], post_together(recorder, client_class, TABLE["cases"]), strict=True):
-                pattern = re.escape(case.get("sent", case["given"])).replace("SEED", r"\d+").replace("NONCE", "[0-9a-f]{32}")
+                pattern = re.sub("NONCE|SALT", "[0-9a-f]{32}", re.escape(case.get("sent", case["given"]))).replace("SEED", r"\d+")
                 self.assertRegex(body, rf"\A{pattern}\Z")
             self.assertCountEqual([exchange.request.decode() for exchange in recorder.exchanges], Echo.received["POST"])
             self.assertEqual(Echo.received["GET"], ["/v1/models?a=b Basic YTpi"])
@@ -106,6 +107,14 @@ class Additions(unittest.TestCase):
         seeds = [json.loads(body)["seed"] for body in Echo.received["POST"]]
         self.assertEqual([seeds.index(seed) for seed in seeds], [0, 0, 0, 3, 4, 5])
         self.assertLess(max(seeds), 1 << 53)
+
+    def test_a_salt_belongs_to_one_recorder_or_its_folder(self) -> None:
+        """A server continues only proofs with the same salt."""
+        cases = [{"given": '{"model":"continues"}'}] * 2
+        with tempfile.TemporaryDirectory() as folder:
+            bodies = [body for kept in ((), (), folder, folder) for body in post_together(start(checkpoints=kept), httpx.Client, cases)]
+        salts = [json.loads(body)["cache_salt"] for body in bodies]
+        self.assertEqual([salts.index(salt) for salt in salts], [0, 0, 2, 2, 4, 4, 4, 4])
 
     def test_a_request_goes_on_without_the_list_of_models(self) -> None:
         """The server is asked again only after a passing failure."""

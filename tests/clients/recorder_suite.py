@@ -352,7 +352,7 @@ class Continuation(unittest.TestCase):
                 client.chat.completions.create(**chat.next())
                 last = recorder.verify()[0].choices[0]
                 (path,) = fetched_proofs()
-            files = sorted(Path(folder).iterdir(), key=lambda file: file.stat().st_size)
+            files = sorted(Path(folder).glob("*.obc"), key=lambda file: file.stat().st_size)
             checkpoints = [obelysk.Checkpoint(file.stem, file.read_bytes()) for file in files]
             self.assertEqual(checkpoints[-1], last.checkpoint)
             files[2].write_bytes(b"")

@@ -34,6 +34,8 @@ export interface Checkpoint {
 export interface CheckpointStore {
   get(id: string): Checkpoint | undefined;
   add(checkpoint: Checkpoint): void;
+  /** Returns the `cache_salt` that you have stored, or stores and returns `fresh`. Without it, each recorder starts new chains. */
+  salt?(fresh: string): string;
 }
 
 /** A proof continues a checkpoint that you did not give, so nothing was verified. */
@@ -453,7 +455,7 @@ export interface RecorderOptions extends Omit<ResponseOptions, "sentAt" | "raw">
   api?: never;
   /** The function that sends the recorded requests, and asks each server for its list of models. Default: the global one. */
   fetch?: typeof fetch;
-  /** Add `oldest_verifier` and `continued_proofs` to a request if its server offers them, and a random seed if it is sampled without one. Default: true. */
+  /** Add `oldest_verifier`, `continued_proofs` and a random `cache_salt` to a request if its server knows them, and a random seed if it is sampled without one. Default: true. */
   addFields?: boolean;
   /**
    * Give the client a response only once it is verified, so that an agent never acts on an unproved answer. Otherwise the request

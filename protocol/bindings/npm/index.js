@@ -271,7 +271,7 @@ export class Recorder {
     this.#options = { strict: true, ...others, checkpoints: storeOf(others.checkpoints) };
     this.#send = send;
     this.#history = new History(storedItems);
-    if (addFields) this.#additions = new Additions(send);
+    if (addFields) this.#additions = new Additions(send, this.#options.checkpoints.salt?.(randomHex()) ?? randomHex());
   }
 
   fetch = async (input, init) => {
@@ -417,16 +417,18 @@ class History {
   }
 }
 
-/** Adds a level, a seed and the wish for continued proofs to a recorder's requests. `python/obelysk/_additions.py` has the same rules. */
+/** Adds a level, a salt, a seed and the wish for continued proofs to a recorder's requests. `python/obelysk/_additions.py` has the same rules. */
 class Additions {
   #send;
+  #salt;
   /** The response to `GET /models`, for each server and API key. */
   #listings = new Map();
   /** The seeds of failed requests, by their URL and body. */
   #unansweredSeeds = new Map();
 
-  constructor(send) {
+  constructor(send, salt) {
     this.#send = send;
+    this.#salt = salt;
   }
 
   /** Returns the `body` to send instead, if any, and the function to call if the request fails. */
@@ -439,7 +441,7 @@ class Additions {
     const unanswered = this.#unansweredSeeds;
     // A retry gets the same seed, or a server could fail until it likes its answer.
     const seed = needsSeed({ ...fields, ...level }, offer) ? (unanswered.get(key)?.pop() ?? seedFields(offer)) : undefined;
-    const added = { ...level, ...continuationFields(fields, offer), ...seed };
+    const added = { ...level, ...continuationFields(fields, offer), ...saltFields(fields, offer, this.#salt), ...seed };
     if (Object.keys(added).length === 0) return {};
     const onFailure = seed && (() => unanswered.set(key, [...(unanswered.get(key) ?? []), seed]));
     return { body: new TextEncoder().encode(withFields(text, added)), onFailure };
@@ -515,6 +517,14 @@ function continuationFields(request, offer) {
   return (request.continued_proofs ?? null) === null && offer.continued_proofs === true ? { continued_proofs: true } : {};
 }
 
+/** Returns the field that makes a recorder's requests one user's. Only servers that mention continued proofs know it. */
+function saltFields(request, offer, salt) {
+  return (request.cache_salt ?? null) === null && offer.continued_proofs !== undefined ? { cache_salt: salt } : {};
+}
+
+/** Returns 128 random bits. */
+const randomHex = () => toHex(crypto.getRandomValues(new Uint8Array(16)));
+
 /** Returns whether the server would choose a seed. It reports that of a greedy request as ignored, which is a warning. */
 function needsSeed(request, offer) {
   if ((request.seed ?? RANDOM_SEED) !== RANDOM_SEED || (request.seed_key ?? request.seed_nonce ?? null) !== null) return false;
@@ -526,9 +536,9 @@ function needsSeed(request, offer) {
 
 /** Returns a random seed below 2^53, or a nonce for a model with hidden weights, whose server would replace a seed. */
 function seedFields({ seed_key: key, accepts_raw_seed: acceptsSeed }) {
-  const words = [...crypto.getRandomValues(new Uint32Array(4))];
+  const words = [...crypto.getRandomValues(new Uint32Array(2))];
   if (acceptsSeed !== false || typeof key !== "string") return { seed: (words[0] >>> 11) * 2 ** 32 + words[1] };
-  return { seed_key: key, seed_nonce: words.map((word) => word.toString(16).padStart(8, "0")).join("") };
+  return { seed_key: key, seed_nonce: randomHex() };
 }
 
 /** Sets fields that a JSON object lacks or leaves unset. Writing it anew could change the numbers and the order of keys in its schemas. */

@@ -1,7 +1,7 @@
 // Entry point for Node, which reads the WebAssembly modules from disk instead of fetching them.
 
 import { randomUUID } from "node:crypto";
-import { mkdirSync, readFileSync, renameSync, statSync, writeFileSync } from "node:fs";
+import { existsSync, mkdirSync, readFileSync, renameSync, statSync, writeFileSync } from "node:fs";
 import { readFile } from "node:fs/promises";
 import { join, resolve } from "node:path";
 import * as portable from "./index.js";
@@ -37,17 +37,22 @@ function checkpointsIn(folder) {
   if (process.getuid && (uid !== process.getuid() || mode & 0o022)) {
     throw new Error(`other users could put false checkpoints into ${folder}: use a folder that only you can change`);
   }
+  // Other processes may use the folder too, and must not see half a file.
+  function write(name, data) {
+    const part = join(folder, `${randomUUID()}.part`);
+    writeFileSync(part, data, { mode: 0o600 });
+    renameSync(part, join(folder, name));
+  }
   return {
     get(id) {
       const data = readFolder(folder, [`${id}.obc`])[`${id}.obc`];
       // A file ends with its id. One that a crash has cut off counts as missing, so that its proof is verified again.
       return data?.subarray(-ID_BYTES).toString("hex") === id ? { id, data } : undefined;
     },
-    add({ id, data }) {
-      // Other processes may use the folder too, and must not see half a file.
-      const part = join(folder, `${randomUUID()}.part`);
-      writeFileSync(part, data, { mode: 0o600 });
-      renameSync(part, join(folder, `${id}.obc`));
+    add: ({ id, data }) => write(`${id}.obc`, data),
+    salt(fresh) {
+      if (!existsSync(join(folder, "salt"))) write("salt", fresh);
+      return readFileSync(join(folder, "salt"), "utf8");
     },
   };
 }

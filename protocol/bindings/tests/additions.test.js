@@ -2,8 +2,9 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { readFileSync } from "node:fs";
+import { mkdtempDisposableSync, readFileSync } from "node:fs";
 import { createServer } from "node:http";
+import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { test } from "node:test";
@@ -32,11 +33,11 @@ async function start(context, statuses = {}, options = {}) {
   return { recorder, received, post };
 }
 
-test("only the level and the seed change, and the recording has them", async (context) => {
+test("only the added fields change, and the recording has them", async (context) => {
   const { recorder, received, post } = await start(context);
   const bodies = await Promise.all(cases.map(({ given, route }) => post(given, route)));
   for (const [index, { given, sent = given }] of cases.entries()) {
-    const pattern = sent.replace(/[\\[\]{}.]/g, "\\$&").replace("SEED", "\\d+").replace("NONCE", "[0-9a-f]{32}");
+    const pattern = sent.replace(/[\\[\]{}.]/g, "\\$&").replace("SEED", "\\d+").replace(/NONCE|SALT/, "[0-9a-f]{32}");
     assert.match(bodies[index], new RegExp(`^${pattern}$`));
   }
   assert.deepEqual(recorder.exchanges.map(({ request }) => new TextDecoder().decode(request)).sort(), received.POST.sort());
@@ -52,6 +53,16 @@ test("a retry has the same seed, and every other request a new one", async (cont
   const seeds = received.POST.map((body) => JSON.parse(body).seed);
   assert.deepEqual(seeds.map((seed) => seeds.indexOf(seed)), [0, 0, 0, 3, 4]);
   assert.ok(seeds.every(Number.isSafeInteger));
+});
+
+test("a salt belongs to one recorder, or to its folder of checkpoints", async (context) => {
+  using folder = mkdtempDisposableSync(join(tmpdir(), "checkpoints-"));
+  const salts = [];
+  for (const options of [{}, {}, { checkpoints: folder.path }, { checkpoints: folder.path }]) {
+    const { post } = await start(context, {}, options);
+    for (let count = 0; count < 2; count++) salts.push(JSON.parse(await post('{"model":"continues"}')).cache_salt);
+  }
+  assert.deepEqual(salts.map((salt) => salts.indexOf(salt)), [0, 0, 2, 2, 4, 4, 4, 4]);
 });
 
 test("a request goes on without the list of models, which is asked again only after a passing failure", async (context) => {

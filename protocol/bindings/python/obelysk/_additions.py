@@ -50,6 +50,11 @@ def continuation_fields(request: Fields, offer: Fields) -> Fields:
     return {"continued_proofs": True} if is_open and offer.get("continued_proofs") is True else {}
 
 
+def salt_fields(request: Fields, offer: Fields, salt: str) -> Fields:
+    """Return the field that makes a recorder's requests one user's. Only servers that mention continued proofs know it."""
+    return {"cache_salt": salt} if request.get("cache_salt") is None and "continued_proofs" in offer else {}
+
+
 def needs_seed(request: Fields, offer: Fields) -> bool:
     """Return whether the server would choose a seed. It reports that of a greedy request as ignored, which is a warning."""
     given = {name: value for name, value in request.items() if value is not None}

@@ -2,6 +2,7 @@
 
 import os
 import re
+import secrets
 import tempfile
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -10,6 +11,7 @@ from pathlib import Path
 from ._library import to_bytes
 
 _ID_BYTES = 32
+_SALT_BYTES = 16
 
 
 @dataclass(frozen=True)
@@ -66,10 +68,24 @@ class CheckpointStore:
         if self._folder is None:
             self._held[checkpoint.id] = checkpoint
             return
-        # Other processes may use the folder too, and must not see half a file.
-        with tempfile.NamedTemporaryFile(dir=self._folder, suffix=".part", delete=False) as file:
-            file.write(checkpoint.data)
-        Path(file.name).replace(self._folder / f"{checkpoint.id}.obc")
+        _write(self._folder / f"{checkpoint.id}.obc", checkpoint.data)
+
+    def salt(self) -> str:
+        """Return a random `cache_salt`. A folder keeps it, because a server continues only the proofs that have the same one."""
+        salt = secrets.token_hex(_SALT_BYTES)
+        if self._folder is None:
+            return salt
+        path = self._folder / "salt"
+        if not path.exists():
+            _write(path, salt.encode())
+        return path.read_text("ascii", errors="replace")
+
+
+def _write(path: Path, data: bytes) -> None:
+    """Other processes may use the folder too, and must not see half a file."""
+    with tempfile.NamedTemporaryFile(dir=path.parent, suffix=".part", delete=False) as file:
+        file.write(data)
+    Path(file.name).replace(path)
 
 
 def _private_folder(folder: Path) -> Path:

@@ -137,9 +137,9 @@ class Recorder:
     ) -> None:
         """Take the options of `verify_response`, except `sent_at`, `raw` and `api`. Proofs come from where each request went.
 
-        Unless `add_fields` is False, a request gets `oldest_verifier` and `continued_proofs` if its server offers them, and a
-        random seed if it is sampled without one. `exchanges` has the requests with these fields. Checkpoints are kept in memory,
-        unless `checkpoints` names a folder.
+        Unless `add_fields` is False, a request gets `oldest_verifier`, `continued_proofs` and a random `cache_salt` if its server
+        knows them, and a random seed if it is sampled without one. `exchanges` has the requests with these fields. Checkpoints and
+        the salt are kept in memory, unless `checkpoints` names a folder.
 
         With `verify_each`, the client gets a response only once it is verified, so an agent never acts on an unproved answer.
         Otherwise the request fails with the verifier's error, and after a rejection so do all later ones.
@@ -157,7 +157,7 @@ class Recorder:
         self._recordings: list[_Recording] = []
         self._downloaders: dict[tuple[object, str | None], Downloader] = {}
         self._verifying = threading.Lock()
-        self._sender = Sender() if add_fields else None
+        self._sender = Sender(checkpoints.salt()) if add_fields else None
 
     def attach(self, client: _Client) -> _Client:
         """Record the exchanges of an `httpx` or `httpx2` client, synchronous or not, and return it."""

@@ -1,4 +1,4 @@
-"""Sends the requests of a recorded httpx client with a level, a seed and the wish for continued proofs."""
+"""Sends the requests of a recorded httpx client with a level, a salt, a seed and the wish for continued proofs."""
 
 import contextlib
 import importlib
@@ -7,7 +7,17 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from ._additions import Fields, continuation_fields, find_offer, level_fields, needs_seed, read_object, seed_fields, with_fields
+from ._additions import (
+    Fields,
+    continuation_fields,
+    find_offer,
+    level_fields,
+    needs_seed,
+    read_object,
+    salt_fields,
+    seed_fields,
+    with_fields,
+)
 from ._content_type import names_other_charset
 from ._routes import GENERATION_ROUTE, api_key_of, api_of
 
@@ -39,8 +49,9 @@ class _Listing:
 class Sender:
     """Replaces a client's `send`. Unlike an event hook, it comes before the client signs a body, and sees failures."""
 
-    def __init__(self) -> None:
-        """All clients of a recorder share what it learns about servers."""
+    def __init__(self, salt: str) -> None:
+        """All clients of a recorder share its salt, and what it learns about servers."""
+        self._salt = salt
         self._listings: dict[tuple[str, str], _Listing] = {}
         self._unanswered_seeds: dict[tuple[str, bytes], list[Fields]] = {}
 
@@ -100,7 +111,7 @@ class Sender:
                 seed = unanswered.pop()
             except IndexError:
                 seed = seed_fields(offer)
-        if additions := level | continuation_fields(fields, offer) | seed:
+        if additions := level | continuation_fields(fields, offer) | salt_fields(fields, offer, self._salt) | seed:
             request = _with_body(request, with_fields(request.content, additions))
         attempt = _Attempt(request)
         try:
