@@ -72,7 +72,7 @@ pub fn run<'a>(
 }
 
 /// Like [`run`], but the caller acknowledges the result after showing it. `confirm` is called
-/// before a payment that duplicates a recent one; without it, that payment is made with a warning.
+/// before a payment that duplicates a recent one; without it, that payment is refused.
 ///
 /// # Errors
 /// As [`run`].

@@ -280,7 +280,7 @@ pub struct BatchArgs {
     /// CSV table with the columns action, asset, amount and to, or JSON with these keys.
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
-    /// Pay lines again that were already paid in a finished batch with the same file name.
+    /// Pay lines again that were already paid: in a finished batch with the same file name, or recently.
     #[arg(long)]
     pub again: bool,
     /// The wallet to spend from, and the way to submit the spends.

@@ -1,5 +1,5 @@
 //! Prevents a second payment when a finished command is run again, through the idempotency key
-//! `--id` and a warning about identical recent payments.
+//! `--id` and by finding identical recent payments.
 
 use super::Confirm;
 use crate::PoolError;

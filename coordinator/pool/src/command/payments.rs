@@ -510,8 +510,8 @@ async fn execute_orders(
     Ok(())
 }
 
-/// Adds a warning to each payment that is identical to a recent one, and asks the user for
-/// confirmation once, before anything is sent.
+/// Refuses payments that are identical to recent ones before anything is sent, unless the user confirms
+/// them at a terminal. Adds a warning to each.
 fn check_duplicates(
     payer: &Payer,
     items: &[OrderItem],
@@ -529,16 +529,20 @@ fn check_duplicates(
             forecast.warnings.push(warning);
         }
     }
-    let Some(confirm) = confirm.filter(|_| !duplicates.is_empty() && !payer.fee.dry_run) else {
-        return Ok(());
-    };
-    if confirm(&format!("{}\nPay again?", duplicates.join("\n"))) {
+    let question = format!("{}\nPay again?", duplicates.join("\n"));
+    if duplicates.is_empty() || payer.fee.dry_run || confirm.is_some_and(|ask| ask(&question)) {
         return Ok(());
     }
-    Err(PoolError::Input(
-        "nothing was sent, because an equal payment was made recently: `pool scan --json` lists it"
-            .to_owned(),
-    ))
+    // Without `--id`, only the lines of a batch have rows.
+    let remedy = if items.iter().any(|item| item.row.is_some()) {
+        "add --again"
+    } else {
+        "give it an --id of its own"
+    };
+    Err(PoolError::Input(format!(
+        "nothing was sent, because an equal payment was made recently: `pool scan --json` lists \
+         it. To pay once more, {remedy}"
+    )))
 }
 
 /// Describes what an order will pay and cost, before it is sent.

@@ -62,17 +62,8 @@ pub async fn a_payment_whose_report_was_lost_is_not_repeated(world: &WalletFixtu
         false
     );
     std::fs::copy(world.path("rent.csv"), world.path("rent(1).csv")).expect("copied");
-    let renamed = world
-        .execute(
-            &uma,
-            "batch @rent(1).csv --account @account0",
-            ALWAYS_DECLINE,
-        )
-        .await;
-    assert_fails(
-        renamed.and_then(Outcome::acknowledge),
-        "an equal payment was made recently",
-    );
+    let renamed = "batch @rent(1).csv --account @account0";
+    assert_fails(world.run_as(&uma, renamed).await, "add --again");
     assert_eq!(world.balance(&uma).await, "42");
 }
 
@@ -108,6 +99,8 @@ pub async fn an_id_is_paid_once_and_duplicates_need_confirmation(world: &WalletF
         deposit("2", ALWAYS_DECLINE).await,
         "an equal payment was made recently",
     );
+    // Nobody can be asked in a script.
+    assert_fails(deposit("2", None).await, "give it an --id of its own");
     assert!(
         deposit("2 --dry-run", ALWAYS_DECLINE)
             .await
@@ -116,14 +109,12 @@ pub async fn an_id_is_paid_once_and_duplicates_need_confirmation(world: &WalletF
             .contains("an equal deposit was made in block")
     );
     assert_eq!(world.balance(&vera).await, "4");
-    for confirm in [ALWAYS_CONFIRM, None] {
-        let paid = deposit("2", confirm).await.expect("pays").json;
-        assert!(
-            paid["sent"] == true && paid["warnings"].to_string().contains("an equal deposit"),
-            "{paid}"
-        );
-    }
-    assert_eq!(world.balance(&vera).await, "8");
+    let paid = deposit("2", ALWAYS_CONFIRM).await.expect("pays").json;
+    assert!(
+        paid["sent"] == true && paid["warnings"].to_string().contains("an equal deposit"),
+        "{paid}"
+    );
+    assert_eq!(world.balance(&vera).await, "6");
 }
 
 pub async fn a_payer_cannot_trace_a_tagged_amount_to_a_withdrawal(world: &WalletFixture) {

@@ -163,6 +163,12 @@ impl WalletFixture {
         .await
     }
 
+    /// Like `run_as`, for a user who confirms a payment that equals a recent one.
+    pub async fn repeat_as(&self, wallet: &TestWallet, line: &str) -> Result<Report, PoolError> {
+        let outcome = self.execute(wallet, line, Some(|_| true)).await;
+        outcome.and_then(Outcome::acknowledge)
+    }
+
     /// Like `run_as`, but takes a confirmation callback and does not acknowledge the result.
     pub async fn execute(
         &self,
@@ -200,12 +206,8 @@ impl WalletFixture {
     pub async fn funded_wallet(&self, name: &str, deposits: &[&str]) -> TestWallet {
         let wallet = self.create_wallet(name, &user::phrase(name));
         for amount in deposits {
-            self.run_as(
-                &wallet,
-                &format!("deposit --asset STRK --amount {amount} --account @account0"),
-            )
-            .await
-            .expect("deposits");
+            let line = format!("deposit --asset STRK --amount {amount} --account @account0");
+            self.repeat_as(&wallet, &line).await.expect("deposits");
         }
         wallet
     }
