@@ -32,6 +32,27 @@ fn files() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
+#[test]
+fn a_repository_is_public_if_the_hub_shows_it_without_a_token_or_a_gate() {
+    let server = Server::start(&files());
+    let is_public =
+        || Hub::new(&server.endpoint(), Some("secret".into()), None).is_public("a/b", None);
+    for (flags, expected) in [
+        (r#""private": false, "gated": false"#, true),
+        (r#""private": true"#, false),
+        (r#""gated": "manual""#, false),
+    ] {
+        server.set(|hub| hub.list_override = Some(format!(r#"{{"sha": "{COMMIT}", {flags}}}"#)));
+        assert_eq!(is_public(), expected, "{flags}");
+    }
+    server.set(|hub| {
+        hub.list_override = None;
+        hub.refusal = Some(("/api/", 401, "RepoNotFound"));
+    });
+    assert!(!is_public());
+    server.set(|hub| assert!(hub.log.iter().all(|(.., token)| token.is_none())));
+}
+
 struct Fixture {
     folder: TempDir,
     server: Server,

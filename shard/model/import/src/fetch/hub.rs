@@ -243,6 +243,23 @@ impl Hub {
         should_retry
     }
 
+    /// Returns whether anyone can download a repository, with neither a token nor its owner's consent.
+    /// A hub that does not answer at the first attempt has not confirmed that.
+    #[must_use]
+    pub fn is_public(mut self, model: &str, revision: Option<&str>) -> bool {
+        self.token = None;
+        let revision = revision.unwrap_or("main");
+        let name = revision.replace('/', "%2F");
+        let url = format!("{}/api/models/{model}/revision/{name}", self.endpoint);
+        let info = self.get_json::<serde_json::Value>(model, revision, &url);
+        let is_restricted = |flag: &serde_json::Value| !flag.is_null() && *flag != false;
+        info.is_ok_and(|(info, _)| {
+            info["sha"].is_string()
+                && !is_restricted(&info["private"])
+                && !is_restricted(&info["gated"])
+        })
+    }
+
     /// Lists the files of a repository at a branch, tag or commit.
     pub(super) fn list(&self, model: &str, revision: &str) -> Result<Listing, FetchError> {
         let mut failures = 0;
