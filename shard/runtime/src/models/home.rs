@@ -421,3 +421,10 @@ pub fn name_of(model: &ModelFolder) -> String {
 pub fn write_atomic(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     obelysk_files::replace(path, bytes, Access::Umask).map_err(|e| Error::Write(path.to_owned(), e))
 }
+
+/// Like [`write_atomic`], for a file that only its owner may read, such as one with a prompt.
+#[doc(hidden)]
+pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), Error> {
+    obelysk_files::replace(path, bytes, Access::Private)
+        .map_err(|error| Error::Write(path.to_owned(), error))
+}

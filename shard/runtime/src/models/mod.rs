@@ -15,6 +15,9 @@ pub mod model_files;
 pub mod model_folder;
 pub mod pocket;
 #[cfg(feature = "prover")]
+#[doc(hidden)]
+pub mod published;
+#[cfg(feature = "prover")]
 pub mod reproduce;
 #[cfg(feature = "prover")]
 pub mod resolve;

@@ -9,7 +9,7 @@ use obelysk_gates::compressed;
 use obelysk_protocol::verifier::{self, VerifyOptions};
 use obelysk_response::known::is_known;
 use obelysk_runtime::cluster::{jobs, remote};
-use obelysk_runtime::models::home::write_atomic;
+use obelysk_runtime::models::home::write_private;
 use std::fmt::Display;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -206,7 +206,7 @@ impl FetchedProof {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn save(&self, path: impl AsRef<Path>) -> Result<(), Error> {
-        write_atomic(path.as_ref(), &self.bytes)
+        write_private(path.as_ref(), &self.bytes)
     }
 }
 

@@ -5,7 +5,7 @@ use crate::{CompressOptions, Error, KeyList, Model, Sampling, VerificationKey};
 use obelysk_gates::GateError;
 use obelysk_gates::compressed::Statement;
 use obelysk_runtime::compression;
-use obelysk_runtime::models::home::{HomeFolder, write_atomic};
+use obelysk_runtime::models::home::{HomeFolder, write_private};
 use std::path::Path;
 
 /// A proof of about 0.4 MB, whatever the size of its model. A [`Verifier`](crate::Verifier) accepts it in
@@ -53,7 +53,7 @@ impl CompressedProof {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn save(&self, path: impl AsRef<Path>) -> Result<(), Error> {
-        write_atomic(path.as_ref(), &self.bytes)
+        write_private(path.as_ref(), &self.bytes)
     }
 }
 

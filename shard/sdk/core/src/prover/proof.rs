@@ -8,7 +8,7 @@ use obelysk_protocol::circuit::padded::unpadded;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_runtime::earlier_formats::modes::JobMode;
-use obelysk_runtime::models::home::write_atomic;
+use obelysk_runtime::models::home::write_private;
 use obelysk_runtime::proving::chain_job::ChainSummary;
 use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::proving::prove::ProofWithCost;
@@ -335,16 +335,16 @@ impl Proof {
             .then(|| hidden_text::path(path.as_ref()))
     }
 
-    /// Writes the proof to a file atomically. If it hides text, the opening goes to a private file
-    /// next to it, with `.opening` appended to the name.
+    /// Writes the proof atomically, to a file that only its owner can read. If it hides text, the
+    /// opening goes to such a file next to it, with `.opening` appended to the name.
     ///
     /// # Errors
-    /// Fails if a file cannot be written.
+    /// Fails if a file cannot be written, or if that would replace another proof's opening.
     pub fn save(&self, path: impl AsRef<Path>) -> Result<(), Error> {
         if let Some(opening) = &self.opening {
             hidden_text::write(path.as_ref(), opening)?;
         }
-        write_atomic(path.as_ref(), self.bytes())
+        write_private(path.as_ref(), self.bytes())
     }
 }
 
