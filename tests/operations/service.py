@@ -114,7 +114,7 @@ class Service:
         Path(name).mkdir(exist_ok=True)
         shutil.copy(f"{credential_from}/client.toml", name)
         options = f"--port {PORTS[name]} --behind-proxy --batch-wait 3s --coordinator {self.cluster.address} {SHARED}"
-        self.servers[name] = start(name, f"obelysk --home {name} serve --model toy {options}")
+        self.servers[name] = start(name, f"obelysk --home {name} serve --model toy --public-model toy {options}")
         wait_until(f"{name} is ready", lambda: request(f"http://127.0.0.1:{PORTS[name]}/ready"))
 
     def pinned_keys(self, url: str) -> list[str]:

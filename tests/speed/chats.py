@@ -120,7 +120,7 @@ class Chat:
             # The second turn stays short, so that its time shows whether the history was computed again.
             padding_tokens = 0 if index == 1 else end - tokens - QUESTION_TOKENS - max_tokens
             messages.append({"role": "user", "content": f"{filler(padding_tokens, rng)}Tell me about {topic}."})
-            request: dict[str, Any] = {"model": self.model, "messages": list(messages), "max_tokens": max_tokens}
+            request: dict[str, Any] = {"model": self.model, "messages": list(messages), "max_tokens": max_tokens, "user": "speed"}
             if self.verify_each:
                 request["extra_body"] = {"continued_proofs": True}
             before = deployment.core_seconds()

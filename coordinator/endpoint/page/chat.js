@@ -8,6 +8,7 @@ import { judgeTurn, pending, reasoningOf, textOf, unverified } from "./verdict.j
 import { verify } from "./verifier.js";
 
 const HISTORY_KEY = "obelysk-chat-2";
+const SALT_KEY = "obelysk-salt";
 const MODEL_KEY_PREFIX = "obelysk-model-key-";
 const NO_MODEL_KEY = "the page knows no keys of this model: enter its model key";
 const NO_PROOF = {
@@ -94,6 +95,7 @@ let views = [];
 
 function save() {
   try {
+    sessionStorage.setItem(SALT_KEY, salt);
     sessionStorage.setItem(HISTORY_KEY, JSON.stringify(views.map((view) => view.turn)));
   } catch {
     // The storage is full, so the chat lasts only until the next reload.
@@ -117,13 +119,19 @@ export function verifyAgain() {
   for (const view of views) view.verify();
 }
 
+/** Returns 128 random bits. */
+const randomHex = () => Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
+
+/** Keeps this tab's proofs apart from those of other people with the same API key. It is stored as long as the turns. */
+const salt = sessionStorage.getItem(SALT_KEY) ?? randomHex();
+
 /** Returns the request's sampling parameters. The page chooses the seed or the nonce, so that the server cannot. */
 function samplingFor({ seed_key: key, accepts_raw_seed: acceptsSeed }, temperature) {
   // Without a temperature, the server's default sampling would apply.
   if (temperature === 0) return { temperature };
-  const [seed, ...words] = crypto.getRandomValues(new Uint32Array(5));
+  const [seed] = crypto.getRandomValues(new Uint32Array(1));
   // Prefer a raw seed, which can be checked even if the answer is stopped before its signature arrives.
-  return acceptsSeed ? { temperature, seed } : { temperature, seed_key: key, seed_nonce: words.map((word) => word.toString(16).padStart(8, "0")).join("") };
+  return acceptsSeed ? { temperature, seed } : { temperature, seed_key: key, seed_nonce: randomHex() };
 }
 
 /** Streams an answer into its view. */
@@ -160,7 +168,7 @@ export async function ask(model, question, { temperature, maxTokens, compressed 
   const continued = model.obelysk.continued_proofs === true ? { continued_proofs: true } : {};
   // Otherwise the server would make an ordinary proof beside the compressed one.
   const prove = !compressed;
-  const request = { model: model.id, ...input, ...level, ...continued, ...samplingFor(model.obelysk, temperature), max_tokens: maxTokens, prove, stream: true };
+  const request = { model: model.id, ...input, ...level, ...continued, cache_salt: salt, ...samplingFor(model.obelysk, temperature), max_tokens: maxTokens, prove, stream: true };
   const { model_id: modelId, known_key_list: hasKnownKeys } = model.obelysk;
   const view = new TurnView({ modelId, compressed, hasKnownKeys, question, request, sentAt: Date.now() / 1000, chunks: [], stopped: false });
   const { turn, exchange } = view;

@@ -1,14 +1,17 @@
-//! Generates the answers to a request. Tokens are decoded to text and streamed, and each answer is
-//! written to the log before the client sees it finish.
+//! Generates the answers to a request. Tokens are decoded to text and streamed, and the answers are
+//! written to the log together, before the client sees one finish.
+
+mod group;
 
 use crate::engine::{CompletionRequest, Event, Finish, Token};
 use crate::error::ApiError;
 use crate::id::{ProofId, random};
-use crate::log::{Answer, AnswerDecoding, Entry, Log};
+use crate::log::{Answer, AnswerDecoding, Bill, Entry, Log, Record};
 use crate::logprobs;
 use crate::metrics::{AnswerSize, AnswerTimer, Metrics};
 use crate::model::Model;
 use crate::proofs::Proofs;
+use crate::reservation::Reservation;
 use crate::scope::Requester;
 use crate::seed::Derivation;
 use crate::shared::Replica;
@@ -16,14 +19,17 @@ use crate::slots::SlotGuard;
 use crate::structured::{self, MaskFailure};
 use crate::token_limit::TokenLimit;
 use crate::usage::MonthlyUsage;
+use group::{AnswerGroup, EndedAnswer};
 use obelysk_net::identity::unix_now;
 use obelysk_net::service::masks::MaskSource;
+use obelysk_net::watch::WatchExt as _;
 use obelysk_response::reply::{EncodedPrompt, Reply, ReplyDecoder, ReplyFormat, Request, Step};
 use obelysk_text::tokenizer::Tokenize;
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::sync::watch;
 
 /// Number of chunks buffered for a slow client before the sending task blocks.
 const CHUNK_BUFFER: usize = 64;
@@ -95,6 +101,14 @@ pub struct AnswerOptions {
     pub limit: TokenLimit,
 }
 
+/// What a request holds until its answers are logged.
+pub struct Admission {
+    /// Its share of the concurrency limit.
+    pub _slots: SlotGuard,
+    /// Its share of its key's quota, and of the proofs that its model has left.
+    pub _reservations: Vec<Reservation>,
+}
+
 /// One answer that is being generated, with its future log entry.
 struct Generation {
     model: Arc<Model>,
@@ -113,8 +127,8 @@ struct Generation {
     /// Whether a value has left the model's calibrated range.
     is_out_of_range: bool,
     decoder: ReplyDecoder,
-    /// Whether the client receives chunks before the answer is complete.
-    is_streamed: bool,
+    /// Becomes true when any answer of the request fails, which ends the others.
+    has_failed: watch::Sender<bool>,
     timer: Option<AnswerTimer>,
 }
 
@@ -128,8 +142,7 @@ pub struct AnswerStream {
     pub started: Receiver<Result<(), ApiError>>,
 }
 
-/// Starts generating one answer per prompt. `slot` is the request's share of the concurrency limit,
-/// and is released when all answers have ended.
+/// Starts generating one answer per prompt.
 ///
 /// # Errors
 /// The system's random number generator fails.
@@ -139,12 +152,13 @@ pub fn start_generation(
     request: &Request,
     prompts: &[EncodedPrompt],
     options: &AnswerOptions,
-    slot: SlotGuard,
+    admission: Admission,
 ) -> Result<AnswerStream, ApiError> {
     let key_id = options.requester.scope.key();
     let (sender, chunks) = channel(CHUNK_BUFFER);
     let (start_sender, started) = channel(1);
-    let slot = Arc::new(slot);
+    let has_failed = watch::Sender::new(false);
+    let mut generations = Vec::new();
     let mut proofs = Vec::new();
     let first_id =
         ProofId(random().ok_or_else(|| ApiError::internal("the system has no randomness"))?);
@@ -174,16 +188,20 @@ pub fn start_generation(
             decoder: ReplyDecoder::new(&prompt.format, &prompt.ids, &request.stops)
                 .for_request(request)
                 .for_choice(answer_index, request.sampling_of(answer_index)),
-            is_streamed: request.stream,
+            has_failed: has_failed.clone(),
             timer: recorder.metrics.timer(&model.id),
         };
-        let sender = sender.clone();
-        let slot = slot.clone();
-        tokio::spawn(async move {
-            generation.run(answer_index, &sender).await;
-            drop(slot);
-        });
+        generations.push(tokio::spawn(generation.run(answer_index, sender.clone())));
     }
+    let group = AnswerGroup {
+        recorder: recorder.clone(),
+        ids: proofs.clone(),
+        choices_per_prompt: request.choices_per_prompt,
+        is_streamed: request.stream,
+        sender,
+        admission,
+    };
+    tokio::spawn(group.conclude(generations));
     Ok(AnswerStream {
         proofs,
         chunks,
@@ -257,56 +275,68 @@ impl AnswerRecorder {
         }
     }
 
-    /// Appends an answer to the log and queues its proof.
+    /// Appends the announced answers of one request to the log, with its bill, and queues their proofs.
     ///
     /// # Errors
-    /// The log cannot be written. In that case no proof is made either.
-    pub async fn record(&self, answer: Answer, requester: Requester) -> Result<(), ApiError> {
-        self.record_with(answer, None, AnswerDecoding::default(), requester)
-            .await
-    }
-
-    async fn record_with(
-        &self,
-        answer: Answer,
-        derivation: Option<Derivation>,
-        decoding: AnswerDecoding,
-        requester: Requester,
-    ) -> Result<(), ApiError> {
-        let id = answer.id;
-        let ids = answer.ids.clone();
-        let sequence = answer.sequence();
-        let prove = answer.prove;
-        let (model, size) = (answer.model, AnswerSize::of(&answer));
-        match self
-            .log
-            .append_decoded(answer, derivation, decoding.clone(), &requester)
-            .await
-        {
-            Ok(entry) => {
-                if let Some(metrics) = self.metrics.model(&model) {
-                    metrics.count(&size);
-                }
-                // A shared log has shown the answer to every server alike, also to this one.
-                if self.shared.is_none() {
-                    let tokens = size.prompt_tokens + size.completion_tokens;
-                    self.usage.add(requester.scope.key(), unix_now(), tokens);
-                    self.proofs
-                        .mark_logged_with(id, entry, ids, sequence, decoding, prove, requester);
-                }
-                Ok(())
+    /// The log cannot be written. In that case nothing is billed, and no proof is queued.
+    pub async fn record(&self, mut records: Vec<Record>, bill: Bill) -> Result<(), ApiError> {
+        let Some(key) = records.first().map(|record| record.answer.key.clone()) else {
+            return Ok(());
+        };
+        bill.charge(&mut records);
+        let Ok(entries) = self.log.append_all(records.clone()).await else {
+            for record in &records {
+                self.proofs.withdraw(record.answer.id);
             }
-            Err(_) => {
-                self.proofs.withdraw(id);
-                Err(ApiError::log_unavailable())
+            return Err(ApiError::log_unavailable());
+        };
+        for Record { answer, .. } in &records {
+            if let Some(metrics) = self.metrics.model(&answer.model) {
+                metrics.count(&AnswerSize::of(answer));
             }
         }
+        // A shared log has shown the answers to every server alike, also to this one.
+        if self.shared.is_none() {
+            self.usage.add(&key, unix_now(), bill.tokens());
+            for (record, entry) in records.into_iter().zip(entries) {
+                let sequence = record.answer.sequence();
+                let Answer { id, ids, prove, .. } = record.answer;
+                let (decoding, requester) = (record.decoding, record.requester);
+                self.proofs
+                    .mark_logged_with(id, entry, ids, sequence, decoding, prove, requester);
+            }
+        }
+        Ok(())
     }
 }
 
 impl Generation {
-    async fn run(mut self, answer_index: usize, sender: &Sender<(usize, Chunk)>) {
-        let outcome = self.complete(answer_index, sender).await;
+    async fn run(mut self, index: usize, sender: Sender<(usize, Chunk)>) -> EndedAnswer {
+        let outcome = match self.complete(index, &sender).await {
+            Ok(ids) => self.last_chunk(ids).await,
+            Err(error) => Err(error),
+        };
+        if outcome.is_err() {
+            self.answer.finish = FAILED;
+            self.has_failed.send_replace(true);
+        }
+        if [CANCELLED, FAILED].contains(&self.answer.finish) {
+            self.decoding = self.decoding.without_logprobs();
+        }
+        EndedAnswer {
+            index,
+            record: Record {
+                derivation: self.seed_derivation,
+                decoding: self.decoding,
+                ..Record::new(self.answer, self.options.requester)
+            },
+            chunk: outcome.unwrap_or_else(Chunk::Failed),
+            timer: self.timer,
+        }
+    }
+
+    /// Returns the chunk that ends the answer. `ids` are its trailing tokens that produced no text.
+    async fn last_chunk(&mut self, ids: Vec<u32>) -> Result<Chunk, ApiError> {
         let mut finish = self.answer.finish;
         // The log keeps the cause, and the client learns that its JSON is not whole.
         if finish == Finish::Stop.name()
@@ -317,49 +347,23 @@ impl Generation {
         {
             finish = Finish::Length.name();
         }
-        let tokens = self.answer.ids.len() - self.answer.prompt_tokens;
-        let (answer, decoding) = (self.answer.clone(), self.decoding.clone());
-        let is_complete = outcome.is_ok() && finish != CANCELLED;
-        let requester = self.options.requester;
-        // An answer is logged if the client receives any of it.
-        let recorded = if is_complete {
-            self.recorder
-                .record_with(self.answer, self.seed_derivation, self.decoding, requester)
-                .await
-        } else if self.is_streamed && tokens > 0 {
-            let decoding = self.decoding.without_logprobs();
-            self.recorder
-                .record_with(self.answer, self.seed_derivation, decoding, requester)
-                .await
+        let logprobs = if finish == CANCELLED {
+            Value::Null
         } else {
-            self.recorder.proofs.withdraw(self.answer.id);
-            if outcome.is_ok() {
-                return;
-            }
-            Ok(())
+            let logprobs = logprobs::of_answer(&self.model, &self.answer, &self.decoding).await;
+            // The log and the proof must not have tokens that the client never receives.
+            logprobs.inspect_err(|_| self.answer.ids.truncate(self.answer.ids.len() - ids.len()))?
         };
-        if let Some(timer) = self.timer.filter(|_| is_complete && recorded.is_ok()) {
-            timer.note_completion();
-        }
-        // A stream has delivered its text by now, so it is logged before this slow step.
-        let outcome = match recorded.and(outcome) {
-            Ok(ids) if is_complete => logprobs::of_answer(&self.model, &answer, &decoding)
-                .await
-                .map(|logprobs| (ids, logprobs)),
-            outcome => outcome.map(|ids| (ids, Value::Null)),
-        };
-        let chunk = outcome.map_or_else(Chunk::Failed, |(ids, logprobs)| Chunk::End {
+        Ok(Chunk::End {
             finish,
             stop_sequence: (self.decoder.stop_sequence()).filter(|_| finish == Finish::Stop.name()),
             ids,
-            tokens,
+            tokens: self.answer.ids.len() - self.answer.prompt_tokens,
             reasoning_tokens: self.decoder.reasoning_tokens(),
             cached_tokens: self.cached_tokens,
             is_out_of_range: self.is_out_of_range,
             logprobs,
-        });
-        // A failed send is harmless: the answer of a disconnected client is still in the log.
-        let _ = tokio::time::timeout(STALL_TIMEOUT, sender.send((answer_index, chunk))).await;
+        })
     }
 
     /// Runs one step of the decoder. That of a constrained answer matches text against the client's
@@ -415,11 +419,13 @@ impl Generation {
             cache_scope: completer.cache_scope(&self.options.requester.scope),
         };
         let mut events = completer.stream(request, masks);
+        let mut has_failed = self.has_failed.subscribe();
         let mut ids = Vec::new();
         loop {
             let event = tokio::select! {
                 event = events.next() => event.unwrap_or_else(|| Err(thread_stopped_error())),
                 () = sender.closed() => return Ok(ids),
+                _ = has_failed.wait_until(|has_failed| *has_failed) => return Ok(ids),
             };
             let is_first = self.answer.ids.len() == prompt_tokens;
             let token = match event {
@@ -459,11 +465,9 @@ impl Generation {
                 self.answer.text += &text;
                 send_text(sender, answer_index, reply, std::mem::take(&mut ids)).await;
             }
-            let token = token.inspect_err(|_| {
-                // The log and the proof must not have tokens that the client never receives.
-                self.answer.ids.truncate(self.answer.ids.len() - ids.len());
-                self.answer.finish = FAILED;
-            })?;
+            // The log and the proof must not have tokens that the client never receives.
+            let token = token
+                .inspect_err(|_| self.answer.ids.truncate(self.answer.ids.len() - ids.len()))?;
             let end = token.map_or(Some(Finish::Length), |token| token.end);
             let mut step = Step::default();
             if let Some(Token { id, .. }) = token {

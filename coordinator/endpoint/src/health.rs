@@ -129,6 +129,7 @@ pub(crate) async fn check_ready(service: &Arc<Service>) -> Result<(), ApiError> 
     let proving = recent_or(&service.probes.proving, probe_cluster);
     let (health, proving) = tokio::join!(check_health(service), proving);
     health.and(proving)?;
+    service.check_proofs_left().await?;
     let proofs = &service.recorder.proofs;
     if proofs.is_storage_full() {
         Err(STORAGE.into())

@@ -57,6 +57,12 @@ impl ProofId {
         )
     }
 
+    /// Whether both ids are [`Self::nth`] ones of the same response. Those of two responses are random,
+    /// and this close with a probability of 2^-95.
+    pub(crate) const fn is_of_same_response(self, other: Self) -> bool {
+        u128::from_be_bytes(self.0).abs_diff(u128::from_be_bytes(other.0)) <= u32::MAX as u128
+    }
+
     /// Parses a proof id or a response's id. The latter names the first answer's proof, unless a
     /// dot and another answer's index follow.
     pub(crate) fn from_any_id(text: &str) -> Option<Self> {

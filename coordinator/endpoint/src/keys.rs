@@ -93,6 +93,14 @@ pub(crate) struct KeyFileContent {
 }
 
 impl KeyFileContent {
+    fn set_monthly_tokens(&mut self, id: &str, quota: Option<u64>) {
+        match quota {
+            // TOML has no larger integers.
+            Some(quota) => (self.monthly_tokens).insert(id.to_owned(), quota.min(i64::MAX as u64)),
+            None => self.monthly_tokens.remove(id),
+        };
+    }
+
     /// Returns the newest unrevoked key with this id or name.
     fn find(&mut self, id_or_name: &str) -> Result<&mut KeyEntry, KeysError> {
         let is_named = |key: &KeyEntry| key.id == id_or_name || key.name == id_or_name;
@@ -112,6 +120,8 @@ pub struct NewKey {
     pub models: Vec<String>,
     /// Maximum number of requests per minute; 0 means unlimited.
     pub per_minute: u32,
+    /// The quota of prompt and completion tokens; `None` means unlimited.
+    pub monthly_tokens: Option<u64>,
 }
 
 /// The API key file in a server's state folder.
@@ -174,13 +184,7 @@ impl KeyFile {
     ) -> Result<KeyEntry, KeysError> {
         self.update(|content| {
             let key = content.find(id_or_name)?.clone();
-            match quota {
-                // TOML has no larger integers.
-                Some(quota) => {
-                    (content.monthly_tokens).insert(key.id.clone(), quota.min(i64::MAX as u64))
-                }
-                None => content.monthly_tokens.remove(&key.id),
-            };
+            content.set_monthly_tokens(&key.id, quota);
             Ok(key)
         })
     }
@@ -226,7 +230,12 @@ impl KeyFile {
     /// # Errors
     /// The name is invalid or in use, the system has no randomness, or the file cannot be updated.
     pub fn create(&self, options: NewKey) -> Result<(String, KeyEntry), KeysError> {
-        self.update(|content| add_key(&mut content.keys, options.clone()))
+        // One write, so that no server ever knows the key without its quota.
+        self.update(|content| {
+            let (secret, entry) = add_key(&mut content.keys, options.clone())?;
+            content.set_monthly_tokens(&entry.id, options.monthly_tokens);
+            Ok((secret, entry))
+        })
     }
 
     /// Revokes a key by its id or name. A running server applies this within a second.

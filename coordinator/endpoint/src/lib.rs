@@ -30,6 +30,7 @@ mod page;
 pub mod proofs;
 mod rebuild;
 pub mod receipt;
+mod reservation;
 mod response;
 mod routes;
 mod sampling_json;
@@ -63,6 +64,8 @@ pub use rebuild::prompt_warnings;
 pub use rebuild::{RebuildError, rebuild_prompt, rebuild_prompt_with, skipped_parameters};
 pub use sampling_json::SamplingJson;
 pub use server::{Endpoint, EndpointOptions};
+#[doc(hidden)]
+pub use service::ProofBudget;
 #[doc(hidden)]
 pub use settings::{EndpointSettings, SamplingSetting};
 pub use token_limit::EARLIER_DEFAULT_TOKENS;

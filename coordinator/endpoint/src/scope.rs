@@ -1,8 +1,10 @@
 //! Decides which requests belong to one tenant. Only those share prefix caches, batches,
 //! conversations and the parents of continued proofs, because each of these reveals tokens.
+//! Requests that name no user may come from different people, so no proof of one shows another's text.
 
 use obelysk_protocol::transcript::Digest;
 use serde_json::{Value, json};
+use std::sync::LazyLock;
 
 /// The fields with which a request names its end user. Two requests must agree in all of them.
 const USER_FIELDS: [&str; 3] = ["user", "safety_identifier", "cache_salt"];
@@ -45,6 +47,12 @@ impl Scope {
 
     pub const fn user(&self) -> Digest {
         self.user
+    }
+
+    /// Whether its requests have none of [`USER_FIELDS`].
+    pub fn is_anonymous(&self) -> bool {
+        static NO_USER: LazyLock<Digest> = LazyLock::new(|| Scope::of_user("", "").user);
+        self.user == *NO_USER
     }
 
     /// Whether this is the scope of the operator's public prompts.
@@ -100,5 +108,7 @@ mod tests {
         assert_eq!(distinct.len(), 2 * bodies.len());
         let unnamed = json!({ "user": null, "cache_salt": "", "prompt": "Hi" });
         assert_eq!(Scope::of_request("k", &unnamed), Scope::of_user("k", ""));
+        let is_anonymous = |body: &&Value| Scope::of_request("k", body).is_anonymous();
+        assert!(bodies.iter().filter(is_anonymous).eq([&json!({})]));
     }
 }

@@ -13,9 +13,10 @@ use crate::log::{DataKey, Log};
 use crate::metrics::{self, Metrics};
 use crate::model::{Model, Placement, ServedModel};
 use crate::proofs::{Batching, ProofQueue, Proofs, Prover, work};
+use crate::reservation::Reservations;
 use crate::routes::router;
 use crate::seed::{HiddenSampling, SeedSigner};
-use crate::service::{PublicPrompts, Service};
+use crate::service::{ProofBudget, PublicPrompts, Service, private_model_refusal};
 use crate::shared::{Follower, OpenLog, Responses, SharedState};
 use crate::slots::Slots;
 use crate::token_limit::{self, TokenLimit};
@@ -29,8 +30,9 @@ use obelysk_net::http::{self, BoundedListener};
 use obelysk_net::identity::{FolderLock, unix_now};
 use obelysk_net::service::Dialer;
 use obelysk_net::watch::WatchExt as _;
+use obelysk_protocol::transcript::Digest;
 use obelysk_response::reply::{DefaultSampling, Dialect, RequestRules, VerifierLevel};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -110,6 +112,12 @@ pub struct EndpointOptions {
     /// The key lists of the models whose proofs the prover compresses on demand.
     #[doc(hidden)]
     pub key_lists: Vec<KeyList>,
+    /// The names of the models whose weights are neither published nor hidden. No API key may use them.
+    #[doc(hidden)]
+    pub private_models: BTreeSet<String>,
+    /// The limit of each model that has only so many proofs, by its id.
+    #[doc(hidden)]
+    pub proof_budgets: BTreeMap<Digest, ProofBudget>,
 }
 
 /// A running API server.
@@ -200,9 +208,21 @@ impl Endpoint {
             proving_cluster,
             shared,
             key_lists,
+            private_models,
+            proof_budgets,
         } = options;
         let keys = KeyFile::in_folder(folder);
-        config.validate(!keys.read()?.is_empty())?;
+        let has_keys = !keys.read()?.is_empty();
+        config.validate(has_keys)?;
+        if let Some(name) = private_models.first().filter(|_| has_keys) {
+            return Err(EndpointError::Config {
+                field: "public_models",
+                cause: format!(
+                    "lacks `{name}`: this server {}",
+                    private_model_refusal(name)
+                ),
+            });
+        }
         let own_limit = |model: &ServedModel| {
             let memory = memory_tokens.get(&model.name).copied();
             TokenLimit::new(model, config.max_tokens, memory, upstreams.get(&model.name))
@@ -352,6 +372,9 @@ impl Endpoint {
             },
             default_sampling,
             continued_limits,
+            private_models,
+            proof_budgets,
+            reserved_proofs: Reservations::default(),
             responses,
             encoded_files: GzipCache::new(),
             demand_lock: Arc::default(),

@@ -1,24 +1,27 @@
 //! Handles inference requests: finds the model, checks capacity, runs inference and builds the
 //! response.
 
+mod proof_budget;
 mod proof_queue;
 mod public_prompts;
 
+pub use proof_budget::ProofBudget;
 pub use public_prompts::PublicPrompts;
 
 use crate::adapter::Adapter;
 use crate::admission::{Authenticator, Caller};
 use crate::answers::{
-    AnswerOptions, AnswerRecorder, AnswerStream, Chunk, new_answer, start_generation,
+    Admission, AnswerOptions, AnswerRecorder, AnswerStream, Chunk, new_answer, start_generation,
 };
 use crate::config::{EndpointConfig, Prove, Sampling};
 use crate::error::{self, ApiError};
 use crate::gzip::GzipCache;
 use crate::health::Probes;
 use crate::id::{ProofId, random};
-use crate::log::Kind;
+use crate::log::{Bill, Kind, Record};
 use crate::model::Model;
 use crate::receipt::{Api, DeliveredAnswer, ReceiptIssuer};
+use crate::reservation::Reservations;
 use crate::response::{FinishedAnswer, ResponseBuilder};
 use crate::scope::{Requester, Scope};
 use crate::seed::{Derivation, HiddenSampling, SeedSigner};
@@ -26,6 +29,7 @@ use crate::shared::Responses;
 use crate::slots::{SlotGuard, Slots};
 use crate::token_limit::TokenLimit;
 use crate::upstream::Upstream;
+use crate::usage::TokenBound;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::header::{HeaderName, HeaderValue};
 use axum::http::{Response, StatusCode};
@@ -41,7 +45,7 @@ use obelysk_response::reply::{
 };
 use obelysk_text::classifier::Classifier;
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,6 +91,12 @@ pub struct Service {
     pub default_sampling: BTreeMap<String, DefaultSampling>,
     /// The models whose proofs this server can continue, each with its limit for such answers.
     pub continued_limits: BTreeMap<Digest, TokenLimit>,
+    /// The names of the models whose weights are neither published nor hidden.
+    pub private_models: BTreeSet<String>,
+    /// The limit of each model that has only so many proofs.
+    pub proof_budgets: BTreeMap<Digest, ProofBudget>,
+    /// The proofs of those models that requests in progress will need.
+    pub reserved_proofs: Reservations,
     /// Recent responses of the Responses API.
     pub responses: Arc<Responses>,
     /// The models' files, for clients that accept gzip.
@@ -110,7 +120,7 @@ impl Service {
     /// Finds a model by name or id, and checks that the caller may use it.
     ///
     /// # Errors
-    /// There is no such model, or the API key does not allow it.
+    /// There is no such model, the API key does not allow it, or its weights are private.
     pub fn model(&self, name: &str, caller: &Caller) -> Result<&Arc<Model>, ApiError> {
         let Some(model) = self.find_model(name) else {
             let available = self
@@ -128,13 +138,18 @@ impl Service {
                 ..ApiError::new(StatusCode::NOT_FOUND, "model_not_found", text)
             });
         };
-        if caller.may_use(&model.about.name) {
+        let refusal = if !caller.may_use(&model.about.name) {
+            format!("This key is not allowed to use the model `{name}`.")
+        } else if !caller.id().is_empty() && self.private_models.contains(&model.about.name) {
+            // The first key was created after the start, which would have refused this model.
+            format!("The server {}", private_model_refusal(&model.about.name))
+        } else {
             return Ok(model);
-        }
+        };
         Err(ApiError::new(
             StatusCode::FORBIDDEN,
             "model_not_allowed",
-            format!("This key is not allowed to use the model `{name}`."),
+            refusal,
         ))
     }
 
@@ -276,7 +291,8 @@ impl Service {
             ));
         }
         let quota = self.authenticator.monthly_tokens(caller.id());
-        self.recorder.usage.check_quota(caller.id(), quota)?;
+        // This spares the server the tokenising for a key that could not reserve anything.
+        (self.recorder.usage).reserve(caller.id(), quota, TokenBound::default())?;
         let is_behind = (self.recorder.shared.as_ref()).is_some_and(|it| !it.is_current());
         if is_behind || !self.recorder.log.can_try_append() {
             return Err(ApiError::log_unavailable());
@@ -286,6 +302,42 @@ impl Service {
             self.check_proof_delay()?;
         }
         self.acquire_slots(caller, slots)
+    }
+
+    /// Reserves the tokens and the proofs of a request that has its slots. There is a prompt for each answer.
+    ///
+    /// # Errors
+    /// Too little is left of the key's quota, or of the model's proofs.
+    async fn admit(
+        &self,
+        model: &Model,
+        request: &Request,
+        options: &AnswerOptions,
+        prompts: &[EncodedPrompt],
+        slots: SlotGuard,
+    ) -> Result<Admission, ApiError> {
+        let limit = options.limit.for_decoding(&request.decoding);
+        let mut bound = TokenBound::default();
+        for prompt in prompts.iter().step_by(request.choices_per_prompt) {
+            let prompt_tokens = prompt.ids.len();
+            let answer_tokens = match request.kind {
+                Kind::Embedding => 0,
+                _ => limit.answer_tokens(prompt_tokens, request.max_tokens),
+            };
+            bound.total += (prompt_tokens + request.choices_per_prompt * answer_tokens) as u64;
+            bound.longest_answer =
+                (bound.longest_answer).max((prompt_tokens + answer_tokens) as u64);
+        }
+        let key = options.requester.scope.key();
+        let quota = self.authenticator.monthly_tokens(key);
+        let mut reservations = vec![self.recorder.usage.reserve(key, quota, bound)?];
+        if options.prove {
+            reservations.extend(self.reserve_proofs(model, prompts.len()).await?);
+        }
+        Ok(Admission {
+            _slots: slots,
+            _reservations: reservations,
+        })
     }
 
     fn acquire_slots(&self, caller: &Caller, slots: usize) -> Result<SlotGuard, ApiError> {
@@ -419,10 +471,18 @@ impl Service {
             .flat_map(|prompt| vec![prompt; request.choices_per_prompt])
             .collect();
         let (mut request, prompts) = crate::structured::prepare(&model, request, prompts).await?;
+        let admission = (self.admit(&model, &request, &options, &prompts, slot)).await?;
         let issuer = ReceiptIssuer::new(&self.recorder, api, model.id, &sent, &request, created);
         if kind == Kind::Embedding {
-            self.handle_encoder(&model, &options, &request, &ids_of(&prompts), issuer)
-                .await
+            self.handle_encoder(
+                &model,
+                &options,
+                &request,
+                &ids_of(&prompts),
+                admission,
+                issuer,
+            )
+            .await
         } else {
             request.derivations = self.derive_seeds(&model, &request, &prompts).await?;
             let adapter = Adapter {
@@ -430,8 +490,10 @@ impl Service {
                 store: self.responses.clone(),
                 key: caller.id().to_owned(),
             };
-            self.handle_completions(&model, &options, &request, prompts, slot, adapter, issuer)
-                .await
+            self.handle_completions(
+                &model, &options, &request, prompts, admission, adapter, issuer,
+            )
+            .await
         }
     }
 
@@ -441,7 +503,7 @@ impl Service {
         options: &AnswerOptions,
         request: &Request,
         prompts: Vec<EncodedPrompt>,
-        slot: SlotGuard,
+        admission: Admission,
         adapter: Adapter,
         mut issuer: ReceiptIssuer,
     ) -> Result<Response<Body>, ApiError> {
@@ -449,7 +511,7 @@ impl Service {
             proofs,
             chunks,
             mut started,
-        } = start_generation(model, &self.recorder, request, &prompts, options, slot)?;
+        } = start_generation(model, &self.recorder, request, &prompts, options, admission)?;
         if request.stream
             && model.upstream().is_some()
             && let Ok(Some(Err(error))) = tokio::time::timeout(REFUSAL_WAIT, started.recv()).await
@@ -489,6 +551,7 @@ impl Service {
         options: &AnswerOptions,
         request: &Request,
         texts: &[Vec<u32>],
+        admission: Admission,
         mut issuer: ReceiptIssuer,
     ) -> Result<Response<Body>, ApiError> {
         let width = model
@@ -511,7 +574,9 @@ impl Service {
         let task = request.encoder;
         let mut answers = Vec::new();
         let mut proofs = Vec::new();
-        for (index, (ids, (_, original_prompt))) in texts.iter().zip(&request.prompts).enumerate() {
+        let mut records = Vec::new();
+        let mut bill = Bill::default();
+        for (ids, (_, original_prompt)) in texts.iter().zip(&request.prompts) {
             let encoder = model.clone();
             let input_ids = ids.clone();
             let heads = self.classifiers.clone();
@@ -525,17 +590,24 @@ impl Service {
             let mut entry = new_answer(request, id, options, model, ids, original_prompt);
             entry.finish = "stop";
             entry.sums = sums;
-            // The entry is logged in a separate task, so that it completes even if the client
-            // disconnects.
-            self.recorder.proofs.announce(id, &entry.key, model.id);
-            let requester = options.requester.clone();
-            let recorder = self.recorder.clone();
-            tokio::spawn(async move { recorder.record(entry, requester).await })
-                .await
-                .map_err(ApiError::internal)??;
+            bill.add(&entry, true);
+            records.push(Record::new(entry, options.requester.clone()));
             proofs.push(id);
-            issuer.add(index, id, &DeliveredAnswer::of_encoder(&answer));
             answers.push(answer);
+        }
+        // Nothing is logged until all texts have their answers. A task does it, so that it completes
+        // even if the client disconnects.
+        let recorder = self.recorder.clone();
+        let record = async move {
+            let _admission = admission;
+            for Record { answer, .. } in &records {
+                (recorder.proofs).announce(answer.id, &answer.key, answer.model);
+            }
+            recorder.record(records, bill).await
+        };
+        tokio::spawn(record).await.map_err(ApiError::internal)??;
+        for (index, (id, answer)) in proofs.iter().zip(&answers).enumerate() {
+            issuer.add(index, *id, &DeliveredAnswer::of_encoder(answer));
         }
         let mut builder = ResponseBuilder::new(
             request,
@@ -550,6 +622,15 @@ impl Service {
         add_proof_id_header(&mut response, &proofs);
         Ok(response)
     }
+}
+
+/// Says why a server with API keys does not serve a model, and what its operator can do.
+pub fn private_model_refusal(name: &str) -> String {
+    format!(
+        "has API keys, and proofs would slowly reveal the weights of `{name}` to their holders. If \
+         the weights are no secret, start it with --public-model {name}. Otherwise register the \
+         model with --hidden"
+    )
 }
 
 /// Tokenises a request's prompts. That is slow for long ones, so it runs on a blocking thread.

@@ -15,6 +15,8 @@ use std::str::FromStr;
 pub struct EndpointSettings {
     /// The settings of release 0.1.1.
     pub config: EndpointConfig,
+    /// The models whose weights the operator declares public.
+    pub public_models: Vec<String>,
     /// The level of requests that name none.
     pub oldest_verifier: VerifierLevel,
     /// The sampling of requests without a temperature.
@@ -83,6 +85,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for ConfigKeys<'_, A> {
     ) -> Result<Option<K::Value>, A::Error> {
         while let Some(key) = self.file.next_key::<String>()? {
             match key.as_str() {
+                "public_models" => self.settings.public_models = self.file.next_value()?,
                 "oldest_verifier" => self.settings.oldest_verifier = self.file.next_value()?,
                 "default_sampling" => self.settings.default_sampling = self.file.next_value()?,
                 "max_proof_delay_s" => self.settings.max_proof_delay_s = self.file.next_value()?,

@@ -16,6 +16,7 @@ mod features;
 mod help;
 mod model;
 mod old_spellings;
+mod output_files;
 mod proving;
 #[cfg(feature = "serve")]
 mod serving;
@@ -31,6 +32,7 @@ use common::output::{Out, heartbeat};
 use obelysk_coordinator::local_cluster::LOG_VARIABLE;
 #[cfg(feature = "starknet")]
 use obelysk_pool::command::{PoolCommand, ShieldedCommand};
+use output_files::CommandFiles;
 #[cfg(feature = "serve")]
 use serving::relay::args::RelayCommand;
 use std::process::ExitCode;
@@ -42,7 +44,7 @@ use tracing_subscriber::{EnvFilter, Layer as _};
 
 /// Parses the arguments, runs the command and turns its outcome into an exit code.
 pub fn main() -> ExitCode {
-    let cli = help::parse();
+    let (cli, files) = help::parse();
     if matches!(cli.command, Command::Coordinator(_)) {
         crate::release_memory_at_once();
     }
@@ -73,7 +75,7 @@ pub fn main() -> ExitCode {
         heartbeat::start(cli.log_format == LogFormat::Json);
     }
     let out = Out::new(cli.json).with_verbose(cli.verbose);
-    match start(&out, cli) {
+    match start(&out, cli, files) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => report_failure(&out, &failure),
     }
@@ -120,9 +122,10 @@ fn fills_home_while_running(command: &Command) -> bool {
     }
 }
 
-fn start(out: &Out, cli: Cli) -> Result<(), Failure> {
+fn start(out: &Out, cli: Cli, files: CommandFiles) -> Result<(), Failure> {
     common::transport::select(cli.transport)?;
     let home = Home::find(cli.home)?;
+    files.check(home.root())?;
     // A server with its own state folder also runs where the home folder is read-only.
     if fills_home_while_running(&cli.command)
         && let Err(error) = home.create()

@@ -230,7 +230,7 @@ fn what_cannot_be_compressed_is_refused_before_any_work() {
             2,
             "compressed already",
         ),
-        ("p.obk --model grouped --out p.obk", 2, "original proof"),
+        ("p.obk --model grouped --out p.obk", 2, "of PROOF"),
         (
             "p.obk --model grouped --out missing/c.obk",
             2,

@@ -91,7 +91,8 @@ fn chat(server: &Server, turns: usize) -> Vec<Value> {
     let mut messages = Vec::new();
     let turn = |text: &&str| {
         messages.push(json!({ "role": "user", "content": text }));
-        let request = json!({ "model": "tiny", "messages": messages, "max_tokens": 2 });
+        let request =
+            json!({ "model": "tiny", "user": "ann", "messages": messages, "max_tokens": 2 });
         let turn = exchange(server, CHAT, &request);
         let content = &turn["response"]["choices"][0]["message"]["content"];
         messages.push(json!({ "role": "assistant", "content": content }));
@@ -114,8 +115,7 @@ fn reply(turn: &Value) -> Vec<u32> {
 
 /// Sends token ids, so that the history is exact whatever the toy model replies.
 fn complete(server: &Server, prompt: &[u32], fields: Value) -> Value {
-    let request =
-        json!({ "model": "tiny", "prompt": prompt, "max_tokens": 3, "return_token_ids": true });
+    let request = json!({ "model": "tiny", "user": "ann", "prompt": prompt, "max_tokens": 3, "return_token_ids": true });
     exchange(server, COMPLETIONS, &with(&request, fields))
 }
 
@@ -422,8 +422,7 @@ fn tool_results_join_a_conversation_and_rewritten_histories_do_not() {
     let server = Server::start(&home, &PATIENT);
     let tools = json!([{ "type": "function", "function": { "name": "f", "parameters": {} } }]);
     let ask = |messages: Value, fields: Value| {
-        let request =
-            json!({ "model": "tiny", "messages": messages, "tools": tools, "max_tokens": 1 });
+        let request = json!({ "model": "tiny", "user": "ann", "messages": messages, "tools": tools, "max_tokens": 1 });
         exchange(&server, CHAT, &with(&request, fields))
     };
     let content = |turn: &Value| turn["response"]["choices"][0]["message"]["content"].clone();

@@ -56,6 +56,8 @@ impl Server {
                     "--json",
                     "--model",
                     "tiny",
+                    "--public-model",
+                    "tiny",
                     "--listen",
                     "127.0.0.1:0",
                 ],
@@ -295,9 +297,9 @@ fn answers_are_proved_after_the_server_is_killed_and_restarted() {
     let proof_ids: Vec<String> = {
         let server = Server::start(&sandbox, &["--state", "serve-2", "--batch-wait", "1h"]);
         let replies = ["One", "Two", "Three"].map(|text| {
-            server
-                .post("/v1/chat/completions", &[], &chat_request(text))
-                .json()
+            let mut request = chat_request(text);
+            request["user"] = json!("ann");
+            server.post("/v1/chat/completions", &[], &request).json()
         });
         // The server is killed as soon as it is dropped.
         replies

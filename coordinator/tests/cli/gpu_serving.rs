@@ -82,7 +82,7 @@ impl<'a> GpuServer<'a> {
 }
 
 /// Sends a chat request with HTTP/1.1, which the proxy requires.
-fn ask_proxy(proxy: &Server, request: &Value) -> Value {
+pub fn ask_proxy(proxy: &Server, request: &Value) -> Value {
     let post = ureq::post(format!("http://{}{CHAT}", proxy.address));
     let post = post
         .config()

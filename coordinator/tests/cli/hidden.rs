@@ -19,7 +19,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Stdio;
 
-fn write_checkpoint(sandbox: &TestHome, name: &str, family: Family) {
+pub fn write_checkpoint(sandbox: &TestHome, name: &str, family: Family) {
     std::fs::create_dir(sandbox.path(name)).unwrap();
     let options = Options {
         layers: 1,
@@ -812,5 +812,53 @@ fn serve_neither_wastes_permits_nor_uses_one_twice() {
                 .count()
         ),
         (2, 2)
+    );
+}
+
+#[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+fn the_last_proofs_lose_no_opening_and_no_answer() {
+    let sandbox = register_hidden_model("groups");
+    let run = |line: &str| sandbox.run(&Vec::from_iter(line.split(' ')));
+    let proofs_left = || run("model show mine --json").expect(0).json()["proofs_left"].as_u64();
+    set_proof_counter(&sandbox, proofs_left().unwrap() - 2);
+    let prove = "prove --model mine --max-tokens 1 --hide prompt --out p.obk --prompt";
+    run(&format!("{prove} first")).expect(0);
+    let refusal = run(&format!("{prove} second")).expect(2).stderr;
+    assert!(
+        refusal.contains("only opening of an earlier proof"),
+        "{refusal}"
+    );
+    run("verify p.obk --model mine --opening p.obk.opening --prompt first").expect(0);
+    assert_eq!(proofs_left(), Some(1));
+
+    // Hidden weights need no declaration beside a key.
+    let key = run("key create buyer").expect(0).stdout;
+    let key = format!("Authorization: Bearer {}", key.trim());
+    let serve = "serve --json --model mine --port 0 --batch-wait 1h";
+    let server = Server::spawn(&mut sandbox.command(&Vec::from_iter(serve.split(' '))));
+    let ask = |prompts: &[&str], prove: bool| {
+        let request =
+            json!({ "model": "mine", "prompt": prompts, "max_tokens": 1, "prove": prove });
+        server.post("/v1/completions", &[&key], &request)
+    };
+    let route =
+        |response: Value| format!("/v1/proofs/{}?wait=60", response["id"].as_str().unwrap());
+    let used_up = (503, "no_proofs_left".to_owned());
+    assert_eq!(ask(&["a", "b"], true).error_code(), used_up);
+    let last = route(ask(&["a"], true).json());
+    assert_eq!(ask(&["b"], true).error_code().0, 429);
+    assert_eq!(server.get("/ready", &[]).status, 200);
+    wait_until("the last proof is made", || {
+        server.get(&last, &[&key]).json()["state"] == "proved"
+    });
+    let billed = server.get("/v1/usage", &[&key]).json();
+    assert_eq!(ask(&["b"], true).error_code(), used_up);
+    assert_eq!(server.get("/v1/usage", &[&key]).json(), billed);
+    assert_eq!(server.get("/ready", &[]).error_code(), used_up);
+    let unproved = route(ask(&["b"], false).json());
+    assert_eq!(
+        server.post(&unproved, &[&key], &json!({})).error_code(),
+        used_up
     );
 }

@@ -324,10 +324,10 @@ fn a_state_says_why_a_proof_is_not_continued() {
     };
     let home = grouped_home();
     let server = Server::start(&home, &PATIENT);
-    let first = complete(&server, &first_prompt(), json!({}));
+    let first = complete(&server, &first_prompt(), json!({ "user": "a" }));
     let waiting = server.get(&format!("/v1/proofs/{}?{CONTINUED}", id(&first)), &[]);
     assert!(waiting.json()["progress"].is_u64(), "{}", waiting.body);
-    let second = complete(&server, &next_prompt(&first), json!({}));
+    let second = complete(&server, &next_prompt(&first), json!({ "user": "a" }));
     for turn in [&first, &second] {
         assert!(reason(&server, turn).contains("short conversation"));
     }

@@ -55,7 +55,7 @@ impl Site {
 
     fn serve_line(folder: &str, flags: &str) -> String {
         format!(
-            "serve --model tiny --port 0 --state {folder} --shared s3://{BUCKET}/serve \
+            "serve --model tiny --public-model tiny --port 0 --state {folder} --shared s3://{BUCKET}/serve \
              --shared-key shared.key {flags}"
         )
     }

@@ -69,6 +69,15 @@ pub struct InexactEngine {
 
 impl InexactEngine {
     pub fn start(home: &TestHome, dialect: Dialect) -> Self {
+        Self::with_hook(home, dialect, |_, _| ())
+    }
+
+    /// Starts an engine that calls `hook` with each text and the logits of its next token.
+    pub fn with_hook(
+        home: &TestHome,
+        dialect: Dialect,
+        hook: impl Fn(&[u32], &mut Vec<f64>) + Send + Sync + 'static,
+    ) -> Self {
         let folder = home.path("home/models/tiny");
         let weights = StoredModel::open(&folder, 1 << 24).unwrap();
         let tokenizer = TextTokenizer::read(&folder.join("tokenizer.json")).unwrap();
@@ -83,6 +92,7 @@ impl InexactEngine {
             logits[top[0].id as usize] = top[0].logprob;
             let error = f64::from(shared_error.load(Ordering::Relaxed)) / 1000.0;
             logits[top[1].id as usize] = top[1].logprob + error;
+            hook(ids, &mut logits);
             logits
         };
         let decode = move |ids: &[u32]| tokenizer.decode(ids, false).unwrap();

@@ -79,6 +79,8 @@ spec:
           args:
             - serve
             - --model=$(MODEL_NAME)
+            # Proofs slowly reveal weights, so a model without a known id must be declared public.
+            - --public-model=$(PUBLIC_MODEL)
             - --coordinator=$(COORDINATOR)
             - --listen=0.0.0.0:8000
             - --behind-proxy
@@ -90,6 +92,9 @@ spec:
             - name: MODEL_NAME
               valueFrom:
                 secretKeyRef: {name: obelysk-client, key: model}
+            - name: PUBLIC_MODEL
+              valueFrom:
+                secretKeyRef: {name: obelysk-client, key: public-model, optional: true}
             - name: COORDINATOR
               valueFrom:
                 secretKeyRef: {name: obelysk-client, key: coordinator}

@@ -4,6 +4,7 @@
 //! The body includes a 32-byte random nonce, so that a short text cannot be brute-forced from the
 //! hash. It can be erased without breaking the chain.
 
+use super::Bill;
 use crate::id::ProofId;
 use crate::sampling_json::SamplingJson;
 use crate::seed::Derivation;
@@ -120,6 +121,9 @@ pub struct Line {
     pub finish: String,
     /// Whether the answer is to be proved.
     pub prove: bool,
+    /// What it charges, unless that is one answer with its own tokens. See [`Self::billed`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bill: Option<Bill>,
     /// SHA-256 of the body's line.
     pub body: String,
 }

@@ -13,6 +13,7 @@
 //! An answer is committed once its line is on disk, and the client does not see it finish before
 //! that. The chain alone cannot reveal entries removed from the end.
 
+mod bill;
 mod decoding;
 mod encryption;
 mod erased;
@@ -24,6 +25,7 @@ mod requester;
 mod signed;
 mod writer;
 
+pub use bill::Bill;
 pub(crate) use decoding::decoding_of;
 #[doc(hidden)]
 pub use decoding::given_completion;
@@ -48,7 +50,6 @@ use crate::scope::Requester;
 use crate::seed::Derivation;
 use obelysk_net::identity::{private_folder, unix_now};
 use obelysk_protocol::transcript::Digest;
-use requester::StoredRequester;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -156,8 +157,11 @@ pub enum LogError {
     Folder(#[from] obelysk_net::identity::IdentityError),
 }
 
-/// An answer to write, with the channel that reports when it is on disk.
-type PendingAppend = (Record, oneshot::Sender<std::io::Result<Entry>>);
+/// The answers of one request, with the channel that reports when they are on disk.
+struct PendingAppend {
+    records: Vec<Record>,
+    reply: oneshot::Sender<std::io::Result<Vec<Entry>>>,
+}
 
 /// A handle for appending answers to the log. It can be cloned and used concurrently.
 #[derive(Clone)]
@@ -268,29 +272,25 @@ impl Log {
         derivation: Option<Derivation>,
     ) -> std::io::Result<Entry> {
         let requester = Requester::of_user(&answer.key, &answer.user);
-        self.append_decoded(answer, derivation, AnswerDecoding::default(), &requester)
-            .await
+        let record = Record {
+            derivation,
+            ..Record::new(answer, requester)
+        };
+        let mut entries = self.append_all(vec![record]).await?;
+        (entries.pop()).ok_or_else(|| std::io::Error::other("the answer got no entry"))
     }
 
-    /// As [`Self::append_with`], with the way in which the answer was decoded, and its requester.
-    pub(crate) async fn append_decoded(
-        &self,
-        answer: Answer,
-        derivation: Option<Derivation>,
-        decoding: AnswerDecoding,
-        requester: &Requester,
-    ) -> std::io::Result<Entry> {
-        let record = Record {
-            requester: StoredRequester::new(&answer, requester),
-            answer,
-            derivation,
-            decoding,
-        };
+    /// Appends the answers of one request in this order, and waits until all are on disk.
+    ///
+    /// # Errors
+    /// An I/O error. The last answer is then not in the log, although earlier ones may be.
+    pub(crate) async fn append_all(&self, records: Vec<Record>) -> std::io::Result<Vec<Entry>> {
         let (reply, receiver) = oneshot::channel();
         let answers = self.answers.clone();
         let closed = || std::io::Error::other("the log has been closed");
         // The send can block: the channel fills up during a slow sync.
-        let sent = tokio::task::spawn_blocking(move || answers.send((record, reply)).is_ok()).await;
+        let send = move || answers.send(PendingAppend { records, reply }).is_ok();
+        let sent = tokio::task::spawn_blocking(send).await;
         if !sent.unwrap_or(false) {
             return Err(closed());
         }
@@ -379,37 +379,50 @@ fn run_writer(
                 continue;
             }
         };
-        let mut group: Vec<PendingAppend> = std::iter::once(first)
-            .chain(pending.try_iter().take(MAX_GROUP_SIZE - 1))
-            .collect();
-        while !group.is_empty() {
-            let (records, reply_senders): (Vec<_>, Vec<_>) = group
-                .drain(..files.remaining_in_file().min(group.len()))
-                .unzip();
-            let outcome = appender.append(&records);
-            last_failure.store(
-                if outcome.is_ok() { 0 } else { unix_now() },
-                Ordering::Relaxed,
-            );
-            match outcome {
-                // The answer stays in the log even if its caller has stopped waiting.
-                Ok(entries) => {
-                    entries
-                        .into_iter()
-                        .zip(reply_senders)
-                        .for_each(|(entry, reply)| drop(reply.send(Ok(entry))));
-                    files.sign_if_due();
-                }
-                Err(error) => {
-                    tracing::error!(%error, "answers cannot be written to the log");
-                    let clone_error = || std::io::Error::new(error.kind(), error.to_string());
-                    reply_senders
-                        .into_iter()
-                        .for_each(|reply| drop(reply.send(Err(clone_error()))));
-                }
-            }
+        let group = std::iter::once(first).chain(pending.try_iter().take(MAX_GROUP_SIZE - 1));
+        let mut records = Vec::new();
+        let mut replies = Vec::new();
+        for request in group {
+            let start = records.len();
+            records.extend(request.records);
+            replies.push((start..records.len(), request.reply));
         }
+        let entries = &mut Vec::new();
+        let failure = append_in_order(files, appender, &records, entries).err();
+        let failed_at = failure.as_ref().map_or(0, |_| unix_now());
+        last_failure.store(failed_at, Ordering::Relaxed);
+        if let Some(error) = &failure {
+            tracing::error!(%error, "answers cannot be written to the log");
+        }
+        for (range, reply) in replies {
+            let written = entries.get(range).map(<[Entry]>::to_vec);
+            let cause = || {
+                failure
+                    .as_ref()
+                    .map(ToString::to_string)
+                    .unwrap_or_default()
+            };
+            // The answers stay in the log even if their caller has stopped waiting.
+            let _ = reply.send(written.ok_or_else(|| std::io::Error::other(cause())));
+        }
+        files.sign_if_due();
     }
+}
+
+/// Commits answers in as few steps as possible, up to the first failure, and adds their `entries`.
+fn append_in_order(
+    files: &LogFiles,
+    appender: &dyn Appender,
+    mut records: &[Record],
+    entries: &mut Vec<Entry>,
+) -> std::io::Result<()> {
+    while !records.is_empty() {
+        let count = files.remaining_in_file().min(MAX_GROUP_SIZE);
+        let (commit, rest) = records.split_at(count.min(records.len()));
+        entries.extend(appender.append(commit)?);
+        records = rest;
+    }
+    Ok(())
 }
 
 /// Returns the path of the file that holds the body of entry `number`.

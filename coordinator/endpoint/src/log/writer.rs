@@ -7,9 +7,10 @@ use super::line::{
     leaf,
 };
 use super::requester::StoredRequester;
-use super::{AnswerDecoding, BODIES_FOLDER, BODIES_PER_FILE, CHAIN_FILE, body_file};
+use super::{AnswerDecoding, BODIES_FOLDER, BODIES_PER_FILE, Bill, CHAIN_FILE, body_file};
 use crate::id::random;
 use crate::sampling_json::SamplingJson;
+use crate::scope::Requester;
 use crate::seed::Derivation;
 use obelysk_protocol::transcript::Digest;
 use serde::{Deserialize, Serialize};
@@ -56,11 +57,27 @@ impl AppendFile {
 }
 
 /// An answer to be written, with the derivation of its seed if it has one.
+#[derive(Clone)]
 pub struct Record {
     pub answer: Answer,
     pub derivation: Option<Derivation>,
     pub decoding: AnswerDecoding,
-    pub requester: Option<StoredRequester>,
+    pub requester: Requester,
+    /// The line's [`Line::bill`].
+    pub bill: Option<Bill>,
+}
+
+impl Record {
+    /// Describes a plain answer that is billed by itself.
+    pub fn new(answer: Answer, requester: Requester) -> Self {
+        Self {
+            answer,
+            derivation: None,
+            decoding: AnswerDecoding::default(),
+            requester,
+            bill: None,
+        }
+    }
 }
 
 /// One line of a body file.
@@ -209,6 +226,7 @@ impl Writer {
                 derivation,
                 decoding,
                 requester,
+                bill,
             } = record;
             let extension = derivation
                 .clone()
@@ -224,10 +242,11 @@ impl Writer {
                 body: build_body(answer, number)?,
                 extension,
                 decoding: decoding.clone(),
-                requester: requester.clone(),
+                requester: StoredRequester::new(answer, requester),
             })?;
             let line = to_json(&Line {
                 v: version,
+                bill: *bill,
                 ..build_line(answer, number, &previous_hash, &body)
             })?;
             let body = match &self.key {
@@ -280,6 +299,7 @@ fn build_line(answer: &Answer, n: u64, previous_hash: &Digest, body: &str) -> Li
         sampling: answer.sampling.map(SamplingJson),
         finish: answer.finish.to_owned(),
         prove: answer.prove,
+        bill: None,
         body: body_hash(body),
     }
 }

@@ -1,5 +1,6 @@
 //! Groups answers into batches that share one proof, so that the weights are read once per batch. A
-//! batch has a single scope and model, because a proof reveals all of its token ids.
+//! batch has a single scope and model, because a proof reveals all of its token ids. In an anonymous
+//! scope it has a single request.
 
 use super::conversation::Turn;
 use super::record::Variant;
@@ -196,6 +197,7 @@ impl QueuedAnswer {
             && other.can_be_batched()
             && (self.variant, &self.decoding) == (other.variant, &other.decoding)
             && (&self.owner, &self.model) == (&other.owner, &other.model)
+            && (!self.owner.is_anonymous() || self.id.is_of_same_response(other.id))
     }
 
     /// Returns the time until it is proved even if its batch is not full.

@@ -4,7 +4,7 @@
 use super::batch::Batch;
 use super::lineage::{Lineage, Parent, StoredCheckpoint};
 use super::outcome::Event;
-use super::parents::Candidate;
+use super::parents::{Candidate, may_be_parent};
 use super::statement::measure_batch;
 use super::{Proofs, ProveError, Prover, Variant};
 use crate::model::Model;
@@ -107,6 +107,7 @@ impl Proofs {
         let invalid = || ProveError::Failed("a continued proof has one logged answer".to_owned());
         let queued = batch.answers().next().ok_or_else(invalid)?;
         let (id, scope) = (queued.id, queued.owner.clone());
+        let last_token = *queued.ids.last().ok_or_else(invalid)?;
         let entry = self.entry(id).ok_or_else(invalid)?.number;
         let stored = StoredCheckpoint::new(&checkpoint, self.data_key.as_ref());
         let mut lineage = Lineage {
@@ -137,11 +138,13 @@ impl Proofs {
             &batch.members,
             event,
             Some(Box::new(lineage)),
-        ) {
+        ) && may_be_parent(&scope, &queued.decoding)
+        {
             self.inner().parents.remember(Candidate {
                 parent: Parent { id, entry },
                 scope,
                 checkpoint,
+                last_token,
             });
         }
         self.notify();

@@ -1,19 +1,25 @@
 //! Tests of how the queue chooses parents, expires chains, and falls back to format 4.
 
 use super::outcome::Event;
+use super::parents::Candidate;
 use super::worker::NextAction;
 use super::*;
 use crate::log::{Answer, Log};
 use crate::scope::Scope;
+use obelysk_protocol::circuit::decoding::Decoding;
 use obelysk_protocol::verifier::Checkpoint;
 
 const MODEL: Digest = [1; 32];
 const RETENTION: Duration = Duration::from_secs(3600);
 
 struct Server {
-    _folder: tempfile::TempDir,
+    folder: tempfile::TempDir,
     log: Log,
     proofs: Arc<Proofs>,
+    /// The `user` of all requests.
+    user: &'static str,
+    /// The decoding of the next answer.
+    decoding: AnswerDecoding,
 }
 
 fn id(number: u8) -> ProofId {
@@ -34,9 +40,11 @@ impl Server {
         let proofs = proofs.unwrap();
         proofs.inner().retention = Some(RETENTION);
         Self {
-            _folder: folder,
+            folder,
             log,
             proofs,
+            user: "user",
+            decoding: AnswerDecoding::default(),
         }
     }
 
@@ -47,6 +55,11 @@ impl Server {
             vec![1000 + u32::from(number); own + 1],
         ]
         .concat();
+        self.log_text(number, ids).await;
+    }
+
+    /// Logs an answer that is the last of these tokens.
+    async fn log_text(&self, number: u8, ids: Vec<u32>) {
         let answer = Answer {
             prompt_tokens: ids.len() - 1,
             ids: ids.clone(),
@@ -54,16 +67,17 @@ impl Server {
             ..Answer::numbered(number)
         };
         let requester = Requester {
-            scope: Scope::of_user("", ""),
+            scope: Scope::of_user("", self.user),
             keeps_checkpoints: true,
         };
         let sequence = answer.sequence();
-        let decoding = AnswerDecoding::default();
+        let decoding = self.decoding.clone();
         self.proofs.announce(id(number), "", MODEL);
-        let entry = self
-            .log
-            .append_decoded(answer, None, decoding.clone(), &requester);
-        let entry = entry.await.unwrap();
+        let record = crate::log::Record {
+            decoding: decoding.clone(),
+            ..crate::log::Record::new(answer, requester.clone())
+        };
+        let entry = self.log.append_all(vec![record]).await.unwrap()[0];
         self.proofs
             .mark_logged_with(id(number), entry, ids, sequence, decoding, true, requester);
     }
@@ -79,12 +93,18 @@ impl Server {
     /// Logs an answer, records a proof of it, and returns the number of its parent.
     async fn prove(&self, number: u8, common: u32, own: usize) -> Result<u8, &'static str> {
         self.answer(number, common, own).await;
+        self.prove_next(number, None)
+    }
+
+    /// Records a proof of the waiting answer. With `forced`, it continues that one in any case.
+    fn prove_next(&self, number: u8, forced: Option<Candidate>) -> Result<u8, &'static str> {
         let batch = self.next_batch();
         let parent = self
             .proofs
             .inner()
             .choose_parent(&batch.members[0].0)
             .cloned();
+        let parent = forced.ok_or("").or(parent);
         let checkpoint = Checkpoint::claimed(MODEL, &batch.ids[..batch.ids.len() - 1], &[], None);
         let finished =
             self.proofs
@@ -132,6 +152,71 @@ async fn the_longest_worthwhile_prefix_with_the_shortest_chain_is_continued() {
     // Only for the short text of the third is this prefix worth a download.
     assert_eq!(server.prove(5, 63, 300).await, Ok(3));
     assert!(server.prove(6, 30, 1).await.unwrap_err().contains("shares"));
+}
+
+/// Returns a text of the tokens that count up to 100, and then these.
+fn text(rest: &[u32]) -> Vec<u32> {
+    (0..100).chain(rest.iter().copied()).collect()
+}
+
+#[tokio::test]
+async fn an_anonymous_answer_continues_only_proofs_whose_every_token_it_has() {
+    let mut server = Server::new();
+    server.user = "";
+    let mut number = 0;
+    for (rest, has_bias, parent) in [
+        (&[1, 2, 3][..], false, None),
+        (&[9, 9, 9], false, None),
+        // The first proof also shows its last token.
+        (&[1, 2, 4, 5], false, None),
+        (&[1, 2, 3], false, Some(1)),
+        (&[9, 9, 9, 6, 7], true, Some(2)),
+        // The fifth proof shows the tokens of its request's bias.
+        (&[9, 9, 9, 6, 7, 8, 8], false, Some(2)),
+    ] {
+        number += 1;
+        let bias = Decoding::default().with_logit_bias(has_bias.then_some((42, 1.0)));
+        server.decoding = bias.unwrap().into();
+        server.log_text(number, text(rest)).await;
+        assert_eq!(server.prove_next(number, None).ok(), parent, "{rest:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_stored_anonymous_chain_with_another_text_is_not_continued() {
+    let mut server = Server::new();
+    server.user = "";
+    for (number, rest) in [(1, &[1, 1][..]), (2, &[1, 1, 2, 2])] {
+        server.log_text(number, text(rest)).await;
+        assert_eq!(
+            server.prove_next(number, None).ok(),
+            (number == 2).then_some(1)
+        );
+    }
+    // Release 0.2.2 chose a parent that had only the same beginning.
+    let first = Candidate {
+        parent: lineage::Parent {
+            id: id(1),
+            entry: 0,
+        },
+        scope: Scope::of_user("", ""),
+        checkpoint: Checkpoint::claimed(MODEL, &text(&[1]), &[], None),
+        last_token: 1,
+    };
+    server.log_text(3, text(&[3, 3])).await;
+    assert_eq!(server.prove_next(3, Some(first)), Ok(1));
+    server.log_text(4, text(&[3, 3, 4, 4])).await;
+    assert_eq!(server.prove_next(4, None), Ok(3));
+
+    let (folder, batching) = (server.folder.path(), server.proofs.batching);
+    let log = folder.join("log");
+    let lines = crate::log::chain(&log).unwrap();
+    let restored = Proofs::restore_with_key(folder, &log, None, &lines, &[MODEL], batching, false);
+    server.proofs = restored.unwrap();
+    server.log_text(5, text(&[3, 3, 4, 4, 5, 5])).await;
+    assert!(server.prove_next(5, None).unwrap_err().contains("`user`"));
+    server.log_text(6, text(&[1, 1, 2, 2, 6, 6])).await;
+    assert_eq!(server.prove_next(6, None), Ok(2));
 }
 
 #[tokio::test]

@@ -65,10 +65,12 @@ fn turn_decoding(answer: &QueuedAnswer) -> Option<TurnDecoding> {
 }
 
 /// Whether a conversation's proof can cover this answer. It has no masks, no log-probabilities, and
-/// nothing that needs token lists of format 4.
+/// nothing that needs token lists of format 4. It also names its user, because the proof shows each
+/// turn the later ones, and a stranger may have sent the same first message.
 pub fn can_be_turn(answer: &QueuedAnswer) -> bool {
     let decoding = &answer.decoding;
     answer.has_completion()
+        && !answer.owner.is_anonymous()
         && decoding.constraint.is_none()
         && decoding.parameters.top_logprobs().is_none()
         && !decoding.scores_prompt

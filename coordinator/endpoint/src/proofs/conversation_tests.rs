@@ -79,11 +79,12 @@ impl Server {
         let truncation = Truncation::new(top_k, None).unwrap();
         let decoding = AnswerDecoding::from(Decoding::default().with_truncation(truncation));
         let (ids, sequence) = (answer.ids.clone(), answer.sequence());
-        let requester = Requester::of_user(key, "");
-        let entry = self
-            .log
-            .append_decoded(answer, None, decoding.clone(), &requester);
-        let entry = entry.await.unwrap();
+        let requester = Requester::of_user(key, "user");
+        let record = crate::log::Record {
+            decoding: decoding.clone(),
+            ..crate::log::Record::new(answer, requester.clone())
+        };
+        let entry = self.log.append_all(vec![record]).await.unwrap()[0];
         self.proofs
             .mark_logged_with(id(number), entry, ids, sequence, decoding, true, requester);
     }

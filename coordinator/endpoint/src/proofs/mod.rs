@@ -316,6 +316,14 @@ impl Proofs {
         (inner.sharing.other_prover()).map_or_else(|| inner.unproved(), |status| status.unproved)
     }
 
+    /// Like [`Self::unproved`], for one model of a server that does not share its state.
+    pub(crate) fn unproved_of(&self, model: &Digest) -> usize {
+        let inner = self.inner();
+        let waiting = inner.waiting.iter().filter(|it| it.model == *model);
+        let proving = (inner.proving.keys()).filter_map(|(id, _)| inner.records.get(id));
+        waiting.count() + proving.filter(|it| it.model == *model).count()
+    }
+
     /// Registers the proof id of an answer whose generation is starting.
     pub fn announce(&self, id: ProofId, key: &str, model: Digest) {
         let mut inner = self.inner();

@@ -1,17 +1,18 @@
 //! Remembers the checkpoints of recent continued proofs, and chooses the one that an answer continues.
-//! A parent's proof reveals all its tokens, so it has the answer's scope, or is a public prompt.
+//! A parent's proof reveals all its tokens, so it has the answer's scope, or is a public prompt. In an
+//! anonymous scope, the answer must also have all those tokens itself.
 
 use super::batch::QueuedAnswer;
 use super::lineage::{Lineage, Parent};
 use super::{Inner, Proofs};
 use crate::id::ProofId;
-use crate::log::{self, DataKey, Line, LogError};
+use crate::log::{self, AnswerDecoding, DataKey, Line, LogError};
 use crate::scope::{PUBLIC_KEY, Scope};
 use obelysk_net::identity::unix_now;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::Checkpoint;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 
 /// Maximum number of checkpoints that are remembered, at up to 64 KB each.
@@ -26,6 +27,8 @@ const SHARE_DIVISOR: usize = 4;
 /// The reasons why a proof has no parent.
 const NO_COMMON_PREFIX: &str =
     "no recent proof for this API key and user shares enough of the prompt's beginning";
+const NO_EARLIER_TEXT: &str = "the request has no `user` or `cache_salt`, and does not begin with \
+    the whole text of a recent proof";
 const CHAIN_ENDED: &str = "the chain of earlier proofs is too long or too old, so a new one starts";
 
 /// A continued proof that may become a parent.
@@ -34,6 +37,30 @@ pub struct Candidate {
     pub parent: Parent,
     pub scope: Scope,
     pub checkpoint: Checkpoint,
+    /// The token after the checkpoint's rows, which the proof reveals too.
+    pub last_token: u32,
+}
+
+impl Candidate {
+    /// Whether a text, with this token after these rows, begins with all of the proof's text.
+    fn begins(&self, rows: &[u32], last_token: u32) -> bool {
+        let rest = rows.strip_prefix(self.checkpoint.ids());
+        rest.is_some_and(|rest| *rest.first().unwrap_or(&last_token) == self.last_token)
+    }
+
+    /// Whether the answer's client may see this proof, although it is no public prompt.
+    fn is_visible_to(&self, answer: &QueuedAnswer) -> bool {
+        let has_its_text =
+            || (answer.ids.split_last()).is_some_and(|(last, rows)| self.begins(rows, *last));
+        self.scope == answer.owner && (!self.scope.is_anonymous() || has_its_text())
+    }
+}
+
+/// Whether an answer's proof may be offered as a parent. Masks and biases are tokens of its request that
+/// are not in its text, so repeating the text does not entitle a stranger to them.
+pub(super) fn may_be_parent(scope: &Scope, decoding: &AnswerDecoding) -> bool {
+    !scope.is_anonymous()
+        || (decoding.constraint.is_none() && decoding.parameters.logit_bias().len() == 0)
 }
 
 /// The proofs that can be continued.
@@ -81,10 +108,14 @@ impl Inner {
     /// Returns the proof from which an answer inherits the most tokens, or why there is none.
     /// Among equals, it takes the one that a new client verifies soonest.
     pub(super) fn choose_parent(&self, answer: &QueuedAnswer) -> Result<&Candidate, &'static str> {
-        let mut reason = NO_COMMON_PREFIX;
+        let mut reason = if answer.owner.is_anonymous() {
+            NO_EARLIER_TEXT
+        } else {
+            NO_COMMON_PREFIX
+        };
         let mut best = None;
         for candidate in &self.parents.candidates {
-            let is_allowed = candidate.scope == answer.owner || self.parents.is_public(candidate);
+            let is_allowed = candidate.is_visible_to(answer) || self.parents.is_public(candidate);
             if !is_allowed || *candidate.checkpoint.model_id() != answer.model {
                 continue;
             }
@@ -131,7 +162,10 @@ impl Inner {
         let candidate = |&(line, id): &(&Line, ProofId)| {
             let record = self.records.get(&id)?;
             let whole = bodies.remove(&line.n)?;
-            let (_, rows) = whole.body.ids.split_last()?;
+            let (&last_token, rows) = whole.body.ids.split_last()?;
+            if !may_be_parent(&whole.requester.scope, &whole.decoding) {
+                return None;
+            }
             Some(Candidate {
                 parent: Parent { id, entry: line.n },
                 checkpoint: record
@@ -139,10 +173,40 @@ impl Inner {
                     .checkpoint
                     .with_rows(record.model, rows, key)?,
                 scope: whole.requester.scope,
+                last_token,
             })
         };
-        self.parents.candidates = latest.iter().filter_map(candidate).collect();
+        let candidates = latest.iter().filter_map(candidate).collect();
+        self.parents.candidates = self.without_mixed_chains(candidates);
         Ok(())
+    }
+
+    /// Removes the anonymous proofs that may have an ancestor with another text. Release 0.2.2 let
+    /// them continue any proof of their API key.
+    fn without_mixed_chains(&self, mut candidates: VecDeque<Candidate>) -> VecDeque<Candidate> {
+        let mut by_depth: Vec<(&Lineage, &Candidate)> = (candidates.iter())
+            .filter_map(|candidate| Some((self.lineage(candidate.parent.id)?, candidate)))
+            .collect();
+        by_depth.sort_by_key(|(lineage, _)| lineage.depth);
+        let mut unmixed: BTreeMap<ProofId, &Candidate> = BTreeMap::new();
+        for (lineage, child) in by_depth {
+            let is_visible = |parent: Parent| {
+                unmixed.get(&parent.id).is_some_and(|parent| {
+                    parent.scope.is_public()
+                        || parent.begins(child.checkpoint.ids(), child.last_token)
+                })
+            };
+            // All that the ancestors of a public prompt show was declared public too.
+            if !child.scope.is_anonymous()
+                || child.scope.is_public()
+                || lineage.parent.is_none_or(is_visible)
+            {
+                unmixed.insert(child.parent.id, child);
+            }
+        }
+        let unmixed: BTreeSet<ProofId> = unmixed.into_keys().collect();
+        candidates.retain(|candidate| unmixed.contains(&candidate.parent.id));
+        candidates
     }
 }
 

@@ -54,7 +54,6 @@ impl Inner {
         answer.inherited_tokens = inherited.unwrap_or(0);
         answer.turn.can_join = can_wait
             && answer.ids.len() <= MAX_JOINED_TOKENS
-            && !answer.owner.is_public()
             && conversation::can_be_turn(&answer)
             && inherited.is_none();
         answer.turn.continues = answer.turn.can_join && self.last_turns.note(&answer);

@@ -14,7 +14,7 @@ fn id(i: u8) -> ProofId {
 fn queued(i: u8, key: &str, ids: &[u32], prompt_tokens: u32) -> QueuedAnswer {
     QueuedAnswer::new(
         id(i),
-        Requester::of_user(key, ""),
+        Requester::of_user(key, "user"),
         [1; 32],
         ids.to_vec(),
         Sequence::greedy(prompt_tokens, ids.len() as u32 - prompt_tokens),
@@ -36,7 +36,7 @@ const NO_WAIT: Batching = Batching {
 };
 
 #[test]
-fn answers_of_one_key_share_a_proof_up_to_the_row_limit() {
+fn answers_of_one_user_share_a_proof_up_to_the_row_limit() {
     let mut queue = vec![
         queued(1, "a", &[1, 2, 3, 4], 2),
         queued(2, "b", &[1, 2, 3, 4], 2),
@@ -92,7 +92,7 @@ fn answers_with_different_sampling_are_not_duplicates() {
         });
         QueuedAnswer::new(
             id(i),
-            Requester::of_user("a", ""),
+            Requester::of_user("a", "user"),
             [1; 32],
             vec![1, 2],
             Sequence {
@@ -150,7 +150,7 @@ async fn log_answer(
     let answer = Answer {
         id: id(i),
         key: key.to_owned(),
-        user: String::new(),
+        user: "user".to_owned(),
         model: [1; 32],
         kind: Kind::Chat,
         ids: vec![1, 2, completion_token],
@@ -165,7 +165,7 @@ async fn log_answer(
     let ids = answer.ids.clone();
     let sequence = answer.sequence();
     let entry = log.append(answer).await.unwrap();
-    proofs.mark_logged(id(i), entry, ids, sequence, prove, "");
+    proofs.mark_logged(id(i), entry, ids, sequence, prove, "user");
 }
 
 #[tokio::test]

@@ -462,10 +462,13 @@ impl Proofs {
     ) -> bool {
         let mut answers = Vec::new();
         let mut entries = Vec::new();
+        let has_one_text = members.iter().all(|(_, index)| *index == 0);
         for (member, index) in members {
+            // A stranger who repeats one answer of a request must not get a proof with its others.
+            let may_be_reused = has_one_text || !member.owner.is_anonymous();
             for answer in member.turns() {
                 if let Some(entry) = self.entry(answer.id) {
-                    answers.push((answer.id, member.cache_key()));
+                    answers.push((answer.id, member.cache_key().filter(|_| may_be_reused)));
                     entries.push((entry.number, *index));
                 }
             }

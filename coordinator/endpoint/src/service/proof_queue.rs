@@ -54,7 +54,7 @@ impl Service {
     /// Queues the proof of one of the caller's answers, unless it has one or waits for one.
     ///
     /// # Errors
-    /// The server makes no proofs, no longer serves the model, or has a full queue.
+    /// The server makes no proofs, no longer serves the model, has a full queue, or has no proof left.
     pub async fn demand_proof(
         &self,
         caller: &Caller,
@@ -76,8 +76,9 @@ impl Service {
                 text,
             ));
         }
-        self.model(&format!("{MODEL_ID_PREFIX}{model_id}"), caller)?;
+        let model = self.model(&format!("{MODEL_ID_PREFIX}{model_id}"), caller)?;
         self.check_proof_queue(1)?;
+        let _reservation = self.reserve_proofs(model, 1).await?;
         if wanted == Variant::Compressed && !self.recorder.proofs.has_room_to_compress(caller.id())
         {
             let text = "this key already waits for the most compressed proofs that it may: retry when one is done";

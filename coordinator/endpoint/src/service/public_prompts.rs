@@ -151,8 +151,9 @@ async fn answer(service: &Service, model: &Arc<Model>, ids: &[u32]) -> Result<()
     let prompts = tokenise(model, &request, options.limit, unix_now()).await?;
     let busy = || ApiError::internal("the server is at capacity");
     let slot = service.slots.try_acquire(PUBLIC_KEY, 1).ok_or_else(busy)?;
-    let mut stream =
-        start_generation(model, &service.recorder, &request, &prompts, &options, slot)?;
+    let admission = (service.admit(model, &request, &options, &prompts, slot)).await?;
+    let recorder = &service.recorder;
+    let mut stream = start_generation(model, recorder, &request, &prompts, &options, admission)?;
     while let Some((_, chunk)) = stream.chunks.recv().await {
         if let Chunk::Failed(error) = chunk {
             return Err(error);

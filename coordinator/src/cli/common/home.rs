@@ -124,6 +124,11 @@ pub fn write_atomic(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     Ok(home::write_atomic(path, bytes)?)
 }
 
+/// Like [`write_atomic`], for a file that only its owner may read, such as one with a prompt.
+pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
+    Ok(home::write_private(path, bytes)?)
+}
+
 /// Reads a file of at most `limit` bytes.
 pub fn read_bounded(path: &Path, limit: u64) -> Result<Vec<u8>, Failure> {
     let read_error =

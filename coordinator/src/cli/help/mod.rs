@@ -11,6 +11,7 @@ mod tests;
 
 use crate::cli::args::Cli;
 use crate::cli::common::exit::EXIT_CODES;
+use crate::cli::output_files::CommandFiles;
 use crate::cli::{features, old_spellings};
 use clap::builder::{StyledStr, Styles};
 use clap::error::ErrorKind;
@@ -36,8 +37,9 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Tools", &["bench", "secrets", "completions", "manual"]),
 ];
 
-/// Parses the process's arguments. Exits with 0 after printing help, and with 2 for bad usage.
-pub fn parse() -> Cli {
+/// Parses the process's arguments, and also returns the paths among them. Exits with 0 after printing
+/// help, and with 2 for bad usage.
+pub fn parse() -> (Cli, CommandFiles) {
     let mut command = command();
     let words = old_spellings::translate(&command, std::env::args_os().collect());
     let mut matches = command
@@ -48,8 +50,10 @@ pub fn parse() -> Cli {
     {
         clap::Error::raw(ErrorKind::InvalidSubcommand, refusal + "\n").exit();
     }
-    Cli::from_arg_matches_mut(&mut matches)
-        .unwrap_or_else(|error| error.format(&mut command).exit())
+    let files = CommandFiles::new(&command, &matches);
+    let cli = Cli::from_arg_matches_mut(&mut matches)
+        .unwrap_or_else(|error| error.format(&mut command).exit());
+    (cli, files)
 }
 
 /// Returns the command tree with its help layout.

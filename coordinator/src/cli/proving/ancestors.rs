@@ -1,12 +1,11 @@
 //! Obtains the checkpoints from which `verify` lets a continued proof start: from stored files, and by
 //! verifying the proofs that precede it on the command line.
 
-use super::continuing::is_same_file;
 use super::expectations::explain_rejection;
 use super::verify::MAX_PROOF_BYTES;
 use crate::cli::args::VerifyArgs;
 use crate::cli::common::exit::Failure;
-use crate::cli::common::home::{read_bounded, write_atomic};
+use crate::cli::common::home::{read_bounded, write_private};
 use crate::cli::common::output::{Out, hex, plural};
 use clap::Args;
 use obelysk_protocol::transcript::Digest;
@@ -48,13 +47,6 @@ pub struct Ancestors<'a> {
 impl<'a> Ancestors<'a> {
     /// Reads the stored checkpoints.
     pub fn read(args: &'a VerifyArgs) -> Result<Self, Failure> {
-        let mut proofs = args.proofs.iter().chain(&args.exchange.extra_proof);
-        let target = args.checkpoints.save_checkpoint.as_ref();
-        if target.is_some_and(|target| proofs.any(|proof| is_same_file(proof, target))) {
-            return Err(Failure::input(
-                "--save-checkpoint names one of the proofs: choose another file, such as step.obc",
-            ));
-        }
         let mut known = Vec::new();
         for (index, path) in args.checkpoints.checkpoint.iter().enumerate() {
             let checkpoint = Checkpoint::read(&read_bounded(path, MAX_PROOF_BYTES)?)
@@ -159,7 +151,7 @@ impl<'a> Ancestors<'a> {
                  --save-checkpoint, or prove with --continuable",
             )
         })?;
-        write_atomic(path, &checkpoint.write())
+        write_private(path, &checkpoint.write())
     }
 
     /// Prints what an accepted proof rests on, and its own checkpoint.

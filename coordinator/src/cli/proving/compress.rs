@@ -1,6 +1,5 @@
 //! Implements `obelysk compress`, which replaces a proof with a small proof that it is valid.
 
-use super::continuing::is_same_file;
 use super::proof_report::print_job_commands;
 use super::verify::MAX_PROOF_BYTES;
 use crate::cli::args::{DeviceArgs, ProveArgs};
@@ -125,11 +124,6 @@ pub fn run(out: &Out, home: &Home, args: &CompressArgs) -> Result<(), Failure> {
     refuse_continued(&proof)?;
     if let Some(path) = &args.out {
         check_writable(path)?;
-        if is_same_file(path, &args.proof) {
-            return Err(Failure::input(
-                "--out names the original proof, which cannot be recovered from the compressed one: choose another file",
-            ));
-        }
     }
     let model = register::with_advice(home, &args.model, || {
         home.sdk(out).open_for_proof(&args.model, &proof, None)

@@ -87,18 +87,7 @@ pub fn read_earlier(args: &ProveArgs) -> Result<Option<Earlier>, Failure> {
     let Some(path) = &args.continuing.earlier else {
         return Ok(None);
     };
-    if args.out.as_ref().is_some_and(|out| is_same_file(out, path)) {
-        return Err(Failure::input(
-            "--out names the file that this proof continues, which its verifier needs: choose \
-             another file",
-        ));
-    }
     Earlier::read(path).map(Some)
-}
-
-/// Returns whether both paths name one existing file.
-pub fn is_same_file(first: &Path, second: &Path) -> bool {
-    matches!((first.canonicalize(), second.canonicalize()), (Ok(a), Ok(b)) if a == b)
 }
 
 /// Adds the options of a continued proof to the others.

@@ -28,6 +28,10 @@ pub const CLIENT_NAME: &str = "obelysk prove";
 /// Runs `prove`.
 pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     check_detach(args)?;
+    // Saving would refuse too, but by then a proof of the hidden weights is used up.
+    if let Some(path) = args.out.as_ref().filter(|_| !args.hide.is_empty()) {
+        obelysk_runtime::text::hidden_text::check_unused(path)?;
+    }
     let earlier = continuing::read_earlier(args)?;
     let options = options(args.mode)?
         .priority(args.priority)

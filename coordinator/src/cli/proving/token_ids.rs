@@ -3,7 +3,7 @@
 
 use super::batch;
 use crate::cli::common::exit::Failure;
-use crate::cli::common::home::write_atomic;
+use crate::cli::common::home::write_private;
 use std::path::Path;
 
 /// Reads one list of token ids per line, skipping empty lines.
@@ -39,7 +39,7 @@ pub fn read(path: &Path) -> Result<Vec<Vec<u32>>, Failure> {
 /// The file cannot be written.
 pub fn write<'a>(path: &Path, lists: impl IntoIterator<Item = &'a [u32]>) -> Result<(), Failure> {
     let lines: Vec<String> = lists.into_iter().map(|ids| format!("{ids:?}\n")).collect();
-    write_atomic(path, lines.concat().as_bytes())
+    write_private(path, lines.concat().as_bytes())
 }
 
 #[cfg(test)]

@@ -28,6 +28,10 @@ pub struct EndpointArgs {
     /// settings file].
     #[arg(long)]
     pub model: Vec<String>,
+    /// Declare that this model's weights are no secret, since proofs slowly reveal them. With API
+    /// keys, each model needs this unless it is a published one or has hidden weights. Can be repeated.
+    #[arg(long, value_name = "MODEL")]
+    pub public_model: Vec<String>,
     /// TCP address to listen on. A non-loopback address requires API keys, and either TLS or
     /// `--behind-proxy` [default: 127.0.0.1:8000].
     #[arg(long, value_name = "ADDRESS")]
@@ -94,8 +98,8 @@ pub struct EndpointArgs {
     /// a cluster too [default: an eighth of the memory].
     #[arg(long, value_name = "MB")]
     pub prefix_cache_mb: Option<usize>,
-    /// How long an answer waits to be batched with others into one proof: a number followed by s,
-    /// m, h or d [default: 10s].
+    /// How long an answer waits to be batched with others of its user into one proof: a number
+    /// followed by s, m, h or d [default: 10s].
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     pub batch_wait: Option<u64>,
     /// Prove each turn of a chat separately, as release 0.2.0 does, instead of the whole

@@ -8,7 +8,7 @@ use super::home_key;
 use super::{log, randomness};
 use crate::cli::common::encryption::{Key, decrypt_bytes, is_encrypted, key_for};
 use crate::cli::common::exit::Failure;
-use crate::cli::common::home::{Home, name_of, read_bounded, write_atomic};
+use crate::cli::common::home::{Home, name_of, read_bounded, write_private};
 use crate::cli::common::output::{Out, escape, hex};
 use obelysk_endpoint::audit::{
     Challenge, HistoryProof, Report, Scope, check_with_criteria, folder_reader, render,
@@ -39,7 +39,7 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
         if let Some(page) = &args.page {
             let names: Vec<String> = models.iter().map(name_of).collect();
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
-            if let Err(error) = write_atomic(page, render_rejection(&names, &reason).as_bytes()) {
+            if let Err(error) = write_private(page, render_rejection(&names, &reason).as_bytes()) {
                 return error;
             }
         }
@@ -120,7 +120,7 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
         outcome.map_err(|refused| reject(refused.to_string()))?;
     }
     if let Some(page) = &args.page {
-        write_atomic(page, render(&report, &assessment).as_bytes())?;
+        write_private(page, render(&report, &assessment).as_bytes())?;
     }
     Verdict::new(&report, &assessment, path)
         .extending(&args.history.since)

@@ -1,4 +1,4 @@
-//! Implements `obelysk key usage`, which adds up the log's answers and their compressed proofs by API key
+//! Implements `obelysk key usage`, which adds up the log's bills and its answers' compressed proofs by API key
 //! and model, for billing.
 
 use crate::cli::cluster::client_args::PeriodArgs;
@@ -63,11 +63,19 @@ pub fn run(out: &Out, state: &Path, period: &PeriodArgs) -> Result<(), Failure> 
             .push(made.unix_s);
     }
     for (line, _) in log::chain(&folder)? {
-        let [prompt, completion] = [line.prompt_tokens, line.completion_tokens].map(u64::from);
-        add(&line, line.t / 1000, [1, prompt, completion, 0, 0]);
+        let bill = line.billed();
+        let billed = [
+            bill.answers,
+            bill.prompt_tokens,
+            bill.completion_tokens,
+            0,
+            0,
+        ];
+        add(&line, line.t / 1000, billed);
+        let tokens = u64::from(line.prompt_tokens) + u64::from(line.completion_tokens);
         // A proof counts on its own day, so that a period that has been billed never changes.
         for unix_s in compressed_at.remove(&line.n).unwrap_or_default() {
-            add(&line, unix_s, [0, 0, 0, 1, prompt + completion]);
+            add(&line, unix_s, [0, 0, 0, 1, tokens]);
         }
     }
 

@@ -27,6 +27,7 @@ pub fn run(out: &Out, home: &Home, command: KeyCommand) -> Result<(), Failure> {
                 ttl_s: ttl,
                 models: model,
                 per_minute: per_minute.unwrap_or(0),
+                monthly_tokens: monthly_tokens.and_then(|Quota(quota)| quota),
             };
             let unknown_model = new_key.models.iter().find(|name| home.open(name).is_err());
             if let Some(name) = unknown_model {
@@ -36,9 +37,6 @@ pub fn run(out: &Out, home: &Home, command: KeyCommand) -> Result<(), Failure> {
                 ));
             }
             let (secret, entry) = key_file(&state_args)?.create(new_key)?;
-            if let Some(Quota(quota)) = monthly_tokens {
-                key_file(&state_args)?.set_monthly_tokens(&entry.id, quota)?;
-            }
             print_new_key(out, &secret, &entry);
         }
         KeyCommand::Renew {

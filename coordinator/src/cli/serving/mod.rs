@@ -25,3 +25,4 @@ pub mod serve;
 mod shared;
 pub mod stores;
 pub mod upstream;
+mod weights_privacy;

@@ -26,7 +26,7 @@ use obelysk_runtime::inference::score::MeasuredBatch;
 use obelysk_runtime::proving::chain::{Answer, require_continuable};
 use obelysk_sdk::error::{ClusterError, RequestError};
 use obelysk_sdk::{Error, Inference, Proof, ProveOptions};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 /// Job priority. It is below the default, because no client is blocked on these proofs.
@@ -34,6 +34,10 @@ const PRIORITY: u8 = 3;
 
 /// The percentage of a compressed proof's progress that its padded proof stands for.
 const PADDED_PERCENT: u16 = 30;
+
+/// The number of proved jobs of hidden weights that are remembered. One is needed again only if its answers
+/// went back into the queue, which takes an outage each time.
+const MAX_PROVED_JOBS: usize = 16;
 
 /// What the provers of one server share.
 struct Settings {
@@ -46,17 +50,20 @@ struct Settings {
     max_proving: u32,
 }
 
-/// The last job that used a permit of hidden weights, unless it failed.
-struct PermittedJob {
-    spec: JobSpec,
-    has_proof: bool,
+/// The jobs of one model with hidden weights that have used a permit, and have not failed.
+#[derive(Default)]
+struct PermittedJobs {
+    /// The job that the nodes have not responded to.
+    unresolved: Option<JobSpec>,
+    /// The latest ones that got their proofs, the oldest first.
+    proved: VecDeque<JobSpec>,
 }
 
 /// Proves batches of answers, one at a time.
 pub struct BatchProver {
     settings: Arc<Settings>,
     prover: obelysk_sdk::Prover,
-    permitted_jobs: BTreeMap<Digest, PermittedJob>,
+    permitted_jobs: BTreeMap<Digest, PermittedJobs>,
 }
 
 impl BatchProver {
@@ -154,23 +161,27 @@ impl BatchProver {
     }
 
     /// Proves with hidden weights. Each permit allows one proof, so no new permit is taken while
-    /// the previous job is unresolved, or when the same proof is requested again (for example
-    /// because it could not be written).
+    /// the previous job is unresolved, or when the same proof is requested again, for example
+    /// because it could not be written, or because its job was resolved for another batch's sake.
     fn prove_with_permit(
         &mut self,
         model: &obelysk_sdk::Model,
         inference: &Inference,
         on_progress: &dyn Fn(u8),
     ) -> Result<Proof, ContinueError> {
-        if let Some(PermittedJob { spec, has_proof }) = self.permitted_jobs.remove(&model.id()) {
-            // These proofs have no token lists, so their tokens are their whole statement.
-            let is_same = spec.ids == inference.ids() && spec.sequences == inference.sequences();
-            if is_same || !has_proof {
-                let outcome = self.submit(model, spec, on_progress);
-                if is_same || matches!(outcome, Err(ContinueError::Prove(ProveError::Away(_)))) {
-                    return outcome;
-                }
+        // These proofs have no token lists, so their tokens are their whole statement.
+        let is_same =
+            |spec: &JobSpec| spec.ids == inference.ids() && spec.sequences == inference.sequences();
+        if let Some(spec) = self.permitted_jobs(model).unresolved.take() {
+            let is_wanted = is_same(&spec);
+            let outcome = self.submit(model, spec, on_progress);
+            if is_wanted || matches!(outcome, Err(ContinueError::Prove(ProveError::Away(_)))) {
+                return outcome;
             }
+        }
+        let proved = &mut self.permitted_jobs(model).proved;
+        if let Some(spec) = (proved.iter().position(is_same)).and_then(|it| proved.remove(it)) {
+            return self.submit(model, spec, on_progress);
         }
         let options = ProveOptions::default().mode(JobMode::SERVED_HIDDEN.into());
         let job = self.prover.plan(model, inference, &options);
@@ -187,11 +198,20 @@ impl BatchProver {
     ) -> Result<Proof, ContinueError> {
         let prove = |prover: &mut obelysk_sdk::Prover| prover.prove_spec(model, &spec, PRIORITY);
         let outcome = self.run(spec.sequences.len(), on_progress, prove);
-        if let Ok(_) | Err(ContinueError::Prove(ProveError::Away(_))) = outcome {
-            let has_proof = outcome.is_ok();
-            (self.permitted_jobs).insert(model.id(), PermittedJob { spec, has_proof });
+        let jobs = self.permitted_jobs(model);
+        match outcome {
+            Ok(_) => jobs.proved.push_back(spec),
+            Err(ContinueError::Prove(ProveError::Away(_))) => jobs.unresolved = Some(spec),
+            Err(_) => {}
+        }
+        if jobs.proved.len() > MAX_PROVED_JOBS {
+            jobs.proved.pop_front();
         }
         outcome
+    }
+
+    fn permitted_jobs(&mut self, model: &obelysk_sdk::Model) -> &mut PermittedJobs {
+        self.permitted_jobs.entry(model.id()).or_default()
     }
 }
 

@@ -7,6 +7,7 @@ use super::gpus::{GpuSelection, LocalGpus};
 use super::memory::Workload;
 use super::nodes::ProvingNodes;
 use super::prover::BatchProver;
+use super::weights_privacy::{Publicity, proof_budget};
 use super::{compressing, shared};
 use crate::cli::cluster::args::DeviceArgs;
 use crate::cli::cluster::coordinator::daemon;
@@ -16,6 +17,7 @@ use crate::cli::common::home::{Home, name_of};
 use crate::cli::common::output::{Out, heartbeat, hex};
 use crate::cli::common::{device, signals};
 use obelysk_endpoint::Dialect;
+use obelysk_endpoint::keys::KeyFile;
 use obelysk_endpoint::{
     ClusterGeneration, DefaultSampling, Endpoint, EndpointConfig, EndpointError, EndpointOptions,
     EndpointSettings, Prove, SamplingSetting, ServedModel, VerifierLevel,
@@ -123,6 +125,11 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         options.public_prompts.insert(file.clone(), body);
     }
     let proves_here = args.coordinator.is_none() && config.prove != Prove::None;
+    let publicity = Publicity {
+        home,
+        declared: [&args.public_model[..], &settings.public_models].concat(),
+        may_have_keys: shared_location.is_some() || KeyFile::in_folder(&state).path().exists(),
+    };
     let mut folders = Vec::new();
     let mut cluster_model_ids = Vec::new();
     for name in &config.models {
@@ -140,6 +147,10 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         if remote::select(remote.as_ref(), &model)?.is_some() {
             cluster_model_ids.push(model.id);
         }
+        if publicity.is_private(name, &model) {
+            options.private_models.insert(name_of(&model));
+        }
+        (options.proof_budgets).extend(proof_budget(&model).map(|budget| (model.id, budget)));
         folders.push(model);
     }
     let is_on_gpus = |model: &ModelFolder| {

@@ -7,7 +7,7 @@ use crate::cli::args::DeviceArgs;
 use crate::cli::cluster::local_cluster::{Runtime, runtime};
 use crate::cli::common::device;
 use crate::cli::common::exit::Failure;
-use crate::cli::common::home::{Home, write_atomic};
+use crate::cli::common::home::{Home, write_private};
 use crate::cli::common::output::Out;
 use crate::cli::proving::compress::{report_rejection, where_proved};
 use crate::cli::proving::prove::DEVICE_ON_CLUSTER;
@@ -299,7 +299,7 @@ impl Asking<'_> {
         }
         std::fs::create_dir_all(home.root().join("chain"))
             .map_err(|error| Failure::input(format!("cannot write {}: {error}", path.display())))?;
-        write_atomic(&path, &proof)?;
+        write_private(&path, &proof)?;
         Ok(wrapped)
     }
 }

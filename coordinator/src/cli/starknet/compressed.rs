@@ -3,10 +3,9 @@
 use super::chain::{TERMINAL, chain_failure};
 use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::Failure;
-use crate::cli::common::home::{Home, write_atomic};
+use crate::cli::common::home::{Home, write_private};
 use crate::cli::common::output::Out;
 use crate::cli::proving::compress::{check_writable, report_rejection};
-use crate::cli::proving::continuing::is_same_file;
 use obelysk_gates::GateError;
 use obelysk_gates::compressed::{CompressedProof, Statement, WrappedProof, is_compressed};
 use obelysk_node::ModelFolder;
@@ -160,14 +159,9 @@ pub fn write_calldata(
     let failed = |error| chain_failure(out, error);
     let gas = estimate_gas(read_statement(out, model, proof)?.header()).map_err(failed)?;
     check_writable(path)?;
-    if is_same_file(path, &args.about.proof) {
-        return Err(Failure::input(
-            "--calldata names the proof: choose another file",
-        ));
-    }
     let wrapped = wrap(out, home, model, proof)?;
     let mut json = wallet_transactions(&wrapped, args.contract, args.salt).map_err(failed)?;
-    write_atomic(path, json.to_string().as_bytes())?;
+    write_private(path, json.to_string().as_bytes())?;
     let count = json["transactions"].as_array().map_or(0, Vec::len);
     json["transactions"] = count.into();
     json["calldata"] = serde_json::json!(path);

@@ -136,7 +136,8 @@ fn endpoint_routes_are_backward_compatible() {
     session.record("key list", "");
     let key = session.record("key create", "own");
     let key = expect_str(&key["key"]);
-    let serve = "serve --model tiny --model words --model tools --listen 127.0.0.1:0 --prove asked \
+    let serve = "serve --model tiny --model words --model tools --public-model tiny \
+                 --public-model words --public-model tools --listen 127.0.0.1:0 --prove asked \
                  --config serve.toml";
     let (server, ready) = session.start_server(serve);
     session.surface.add_json("serve: $", &ready);
@@ -304,7 +305,8 @@ fn classifier_routes_and_reasoning_are_backward_compatible() {
     register_model_that_says(&session.sandbox, &answer);
     let key = session.json("key create own");
     let (_server, ready) = session.start_server(
-        "serve --model tools --model reranker --listen 127.0.0.1:0 --prove requested",
+        "serve --model tools --model reranker --public-model tools --public-model reranker \
+         --listen 127.0.0.1:0 --prove requested",
     );
     let origin = expect_str(&ready["address"]).trim_end_matches("/v1");
     let get = |path: &str| Request::get(format!("{origin}{path}"), expect_str(&key["key"]));

@@ -32,8 +32,9 @@ fn parse_object(text: &str) -> serde_json::Map<String, Value> {
 fn request_fields_are_backward_compatible() {
     let mut session = Session::empty().and_decoder();
     let key = session.json("key create own");
-    let (_server, ready) =
-        session.start_server("serve --model tiny --listen 127.0.0.1:0 --prove requested");
+    let (_server, ready) = session.start_server(
+        "serve --model tiny --public-model tiny --listen 127.0.0.1:0 --prove requested",
+    );
     for paragraph in CASES.split("\n\n") {
         let (heading, cases) = paragraph.split_once('\n').expect("cases");
         let (route, basic_request) = heading.split_once(' ').expect("a request");

@@ -306,8 +306,8 @@ fn a_backup_restores_limits_job_owners_and_usage() {
 
 /// Starts a server on the folder `serve`, sends it the prompts, and stops it.
 fn serve_prompts(session: &mut Session, key: &str, prompts: &[&str]) {
-    let (mut server, ready) =
-        session.start_server("serve --state serve --model tiny --listen 127.0.0.1:0 --prove none");
+    let (mut server, ready) = session
+        .start_server("serve --state serve --model tiny --public-model tiny --port 0 --prove none");
     for prompt in prompts {
         let request = Request::get(
             format!("{}/completions", expect_str(&ready["address"])),

@@ -91,7 +91,8 @@ fn receipts_of_a_chat_a_schema_and_a_ranking_pass_an_audit() {
 fn write_receipts(session: &Session) -> Value {
     let key = session.json("key create golden --state receipts");
     let (_server, ready) = session.start_server(
-        "serve --state receipts --model grouped --model reranker --listen 127.0.0.1:0 --prove none",
+        "serve --state receipts --model grouped --model reranker --public-model grouped \
+         --public-model reranker --listen 127.0.0.1:0 --prove none",
     );
     let messages = json!([{ "role": "user", "content": "Hi" }]);
     let chat = json!({ "model": "grouped", "messages": messages, "max_tokens": 2, "temperature": 0.8, "seed": 5 });

@@ -51,6 +51,7 @@ fn prove_multiplies_once_if_it_has_memory_or_disk() {
 fn products_of_hidden_weights_are_cached_but_never_spilled() {
     let home = register_source_with(decoder_source(3), &["--hidden"]);
     assert_eq!(prove(&home, "--hide prompt", &[]), [1.0; 5]);
+    std::fs::remove_file(home.path("p.obk.opening")).unwrap();
     let times = prove(&home, "--hide prompt", &[NO_MEMORY]);
     assert!(times.iter().all(|times| *times > 1.0), "{times:?}");
 }
@@ -60,8 +61,9 @@ fn converse(server: &Server, first_token: u64) -> String {
     let mut text: Vec<Value> = (first_token..first_token + 30).map(Value::from).collect();
     let mut turn = |prompt_tokens: u64| {
         text.resize(prompt_tokens as usize, json!(9));
-        let request =
-            json!({ "model": "tiny", "prompt": text, "max_tokens": 3, "return_token_ids": true });
+        let request = json!({
+            "model": "tiny", "user": "ann", "prompt": text, "max_tokens": 3, "return_token_ids": true,
+        });
         let response = server.post("/v1/completions", &[], &request).json();
         let reply = response["choices"][0]["token_ids"].as_array().unwrap();
         assert_eq!(reply.len(), 3, "{response}");

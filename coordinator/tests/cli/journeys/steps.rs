@@ -646,7 +646,7 @@ impl<'a> Journey<'a> {
         let mut prompt = vec![json!(50)];
         let turns = [1, 2].map(|seed| {
             let mut request = json!({
-                "model": "tiny", "prompt": prompt, "max_tokens": 2, "return_token_ids": true,
+                "model": "tiny", "user": "ann", "prompt": prompt, "max_tokens": 2, "return_token_ids": true,
             });
             if self.has(Sampled) {
                 request = with(

@@ -75,7 +75,6 @@ fn f74(a0: std::path::PathBuf, a1: String) -> obelysk_endpoint::keys::KeysError 
 fn f75(a0: String) -> obelysk_endpoint::keys::KeysError { obelysk_endpoint::keys::KeysError::Unknown(a0) }
 fn f76(a0: String) -> obelysk_endpoint::keys::KeysError { obelysk_endpoint::keys::KeysError::Name(a0) }
 fn f77() -> obelysk_endpoint::keys::KeysError { obelysk_endpoint::keys::KeysError::Randomness }
-fn f78(a0: String, a1: Option<u64>, a2: Vec<String>, a3: u32) -> obelysk_endpoint::keys::NewKey { obelysk_endpoint::keys::NewKey { name: a0, ttl_s: a1, models: a2, per_minute: a3 } }
 fn f79(a0: &str) -> String { obelysk_endpoint::keys::hash(a0) }
 fn f80(a0: obelysk_endpoint::ProofId, a1: String, a2: String, a3: obelysk_protocol::transcript::Digest, a4: obelysk_endpoint::log::Kind, a5: Vec<u32>, a6: usize, a7: Vec<i64>, a8: Option<obelysk_protocol::circuit::Sampling>, a9: &'static str, a10: bool, a11: serde_json::value::Value, a12: String) -> obelysk_endpoint::log::Answer { obelysk_endpoint::log::Answer { id: a0, key: a1, user: a2, model: a3, kind: a4, ids: a5, prompt_tokens: a6, sums: a7, sampling: a8, finish: a9, prove: a10, asked: a11, text: a12 } }
 fn f81(a0: u64, a1: String, a2: String, a3: Vec<u32>, a4: Vec<i64>, a5: serde_json::value::Value, a6: String) -> obelysk_endpoint::log::Body { obelysk_endpoint::log::Body { n: a0, nonce: a1, user: a2, ids: a3, sums: a4, asked: a5, text: a6 } }
@@ -85,7 +84,6 @@ fn f84(a0: obelysk_endpoint::log::Kind) { use obelysk_endpoint::log::Kind as E; 
 fn f85() -> obelysk_endpoint::log::Kind { obelysk_endpoint::log::Kind::Chat }
 fn f86() -> obelysk_endpoint::log::Kind { obelysk_endpoint::log::Kind::Completion }
 fn f87() -> obelysk_endpoint::log::Kind { obelysk_endpoint::log::Kind::Embedding }
-fn f88(a0: u8, a1: u64, a2: String, a3: u64, a4: String, a5: String, a6: String, a7: obelysk_endpoint::log::Kind, a8: u32, a9: u32, a10: Option<obelysk_endpoint::Drawn>, a11: String, a12: bool, a13: String) -> obelysk_endpoint::log::Line { obelysk_endpoint::log::Line { v: a0, n: a1, prev: a2, t: a3, id: a4, key: a5, model_id: a6, kind: a7, prompt_tokens: a8, completion_tokens: a9, sampling: a10, finish: a11, prove: a12, body: a13 } }
 fn f89(a0: obelysk_endpoint::log::LogError) { use obelysk_endpoint::log::LogError as E; match a0 { E::File { .. } => (), E::Format { .. } => (), E::Line { .. } => (), E::Body { .. } => (), E::Changed { .. } => (), E::Short { .. } => (), E::Signed { .. } => (), E::Key { .. } => (), E::Checkpoint { .. } => (), E::Folder { .. } => (), } }
 fn f90(a0: std::path::PathBuf, a1: std::io::Error) -> obelysk_endpoint::log::LogError { obelysk_endpoint::log::LogError::File { path: a0, source: a1 } }
 fn f91(a0: std::path::PathBuf) -> obelysk_endpoint::log::LogError { obelysk_endpoint::log::LogError::Format(a0) }

@@ -13,7 +13,7 @@ pub use results::Results;
 use super::verify::{self, MAX_PROOF_BYTES};
 use crate::cli::args::VerifyArgs;
 use crate::cli::common::exit::{Code, Failure};
-use crate::cli::common::home::{Home, read_bounded, write_atomic};
+use crate::cli::common::home::{Home, read_bounded, write_private};
 use crate::cli::common::output::{Out, hex};
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_sdk::{Model, Verifier, WarningCode, Warnings};
@@ -50,7 +50,7 @@ pub fn complete(
         let path = proof_path(folder, results.proofs);
         let is_kept = path.exists();
         if !is_kept {
-            write_atomic(&path, &prove(questions.next_proof(max_tokens)?)?)?;
+            write_private(&path, &prove(questions.next_proof(max_tokens)?)?)?;
         }
         let proof = read_bounded(&path, MAX_PROOF_BYTES)?;
         results

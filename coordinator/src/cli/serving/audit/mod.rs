@@ -20,7 +20,7 @@ use super::{audit_check, log_key};
 use crate::cli::common::device;
 use crate::cli::common::encryption::{self, Recipients, encrypt_bytes};
 use crate::cli::common::exit::Failure;
-use crate::cli::common::home::{Home, name_of, write_atomic};
+use crate::cli::common::home::{Home, name_of, write_private};
 use crate::cli::common::output::{Out, hex};
 use crate::cli::tools::secrets::loaded;
 pub use assess::Assessor;
@@ -162,7 +162,7 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
         args.prove,
     )?;
     let answers = answers.into_iter().map(|it| it.on_gpus(gpus.as_ref()));
-    std::fs::create_dir_all(&args.out)?;
+    obelysk_net::identity::private_folder(&args.out)?;
     let protection = Protection {
         recipients: &recipients,
         is_private: encryption.is_some(),
@@ -381,12 +381,12 @@ fn build_report(
         private::number_proofs(&mut report, &args.out)?;
     }
     let file = ReportFile { report, paths };
-    write_atomic(
+    write_private(
         &args.out.join(REPORT_FILE),
         &serde_json::to_vec_pretty(&file)?,
     )?;
     let report = file.report;
-    write_atomic(
+    write_private(
         &args.out.join(PAGE_FILE),
         render(&report, &assessment).as_bytes(),
     )?;
@@ -571,7 +571,7 @@ fn encrypt_report(
             // Name the file after the ciphertext's hash: for a short text, others could recompute
             // the proof's hash from a guess.
             let name = format!("{}.obk.age", blake3::hash(&bytes).to_hex());
-            write_atomic(&out_dir.join(&name), &bytes)?;
+            write_private(&out_dir.join(&name), &bytes)?;
             encrypted_names.insert(file.clone(), name);
         }
         encrypted_names

@@ -4,7 +4,7 @@
 use super::runner::Runner;
 use crate::cli::cluster::local_cluster::start_nodes;
 use crate::cli::common::exit::Failure;
-use crate::cli::common::home::{Home, read_bounded, write_atomic};
+use crate::cli::common::home::{Home, read_bounded, write_private};
 use crate::cli::common::output::{Out, hex};
 use crate::cli::proving::verify::MAX_PROOF_BYTES;
 use crate::cli::serving::args::AuditArgs;
@@ -308,7 +308,7 @@ impl<'a> ModelAnswers<'a> {
             .iter()
             .any(|entry| entry.proof.as_ref().is_some_and(|(file, _)| *file == name))
         {
-            write_atomic(&folder.join(&name), &bytes)?;
+            write_private(&folder.join(&name), &bytes)?;
         }
         Ok(Ok(()))
     }
@@ -388,7 +388,7 @@ impl<'a> ModelAnswers<'a> {
             };
             let proof = prover.prove(&model, &Inference::from_measured(&model, batch), &options)?;
             let file = format!("{}.obk", blake3::hash(proof.bytes()).to_hex());
-            write_atomic(&folder.join(&file), proof.bytes())?;
+            write_private(&folder.join(&file), proof.bytes())?;
             for (sequence_index, (entry_index, ..)) in group.iter().enumerate() {
                 entries[*entry_index].proof = Some((file.clone(), sequence_index));
             }

@@ -32,7 +32,7 @@ impl FolderStore {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        obelysk_files::replace_with(destination, Access::Umask, |copy| {
+        obelysk_files::replace_with(destination, Access::Private, |copy| {
             std::io::copy(&mut source, copy).map(drop)
         })
     }

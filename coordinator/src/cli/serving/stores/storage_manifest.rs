@@ -4,7 +4,7 @@
 
 use super::local_file::LocalFile;
 use crate::cli::common::exit::Failure;
-use crate::cli::common::home::{read_bounded, write_atomic};
+use crate::cli::common::home::{read_bounded, write_private};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -195,7 +195,7 @@ impl StorageManifest {
 
     /// Writes the manifest atomically.
     pub fn write(&self, folder: &Path) -> Result<(), Failure> {
-        write_atomic(&folder.join(FILE), &serde_json::to_vec_pretty(self)?)
+        write_private(&folder.join(FILE), &serde_json::to_vec_pretty(self)?)
     }
 }
 

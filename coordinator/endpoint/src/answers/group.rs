@@ -1,0 +1,107 @@
+//! Ends a request once all its answers have ended: decides which are logged and what is billed, and then
+//! sends their last chunks.
+
+use super::{Admission, AnswerRecorder, CANCELLED, Chunk, STALL_TIMEOUT};
+use crate::error::ApiError;
+use crate::id::ProofId;
+use crate::log::{Bill, Record};
+use crate::metrics::AnswerTimer;
+use std::collections::BTreeSet;
+use tokio::sync::mpsc::Sender;
+use tokio::task::JoinHandle;
+
+/// An answer that is no longer being generated, and not logged yet.
+pub struct EndedAnswer {
+    pub index: usize,
+    pub record: Record,
+    /// Its last chunk: [`Chunk::End`] or [`Chunk::Failed`].
+    pub chunk: Chunk,
+    pub timer: Option<AnswerTimer>,
+}
+
+impl EndedAnswer {
+    fn is_complete(&self) -> bool {
+        matches!(self.chunk, Chunk::End { finish, .. } if finish != CANCELLED)
+    }
+}
+
+/// The answers to one request.
+pub struct AnswerGroup {
+    pub recorder: AnswerRecorder,
+    pub ids: Vec<ProofId>,
+    pub choices_per_prompt: usize,
+    /// Whether the client receives chunks before the answers are complete.
+    pub is_streamed: bool,
+    pub sender: Sender<(usize, Chunk)>,
+    pub admission: Admission,
+}
+
+impl AnswerGroup {
+    pub async fn conclude(self, generations: Vec<JoinHandle<EndedAnswer>>) {
+        let mut answers = Vec::new();
+        let mut failure = None;
+        for (index, generation) in generations.into_iter().enumerate() {
+            match generation.await {
+                Ok(answer) => {
+                    if let Chunk::Failed(error) = &answer.chunk {
+                        failure.get_or_insert((index, error.clone()));
+                    }
+                    answers.push(answer);
+                }
+                Err(crash) => failure = failure.or(Some((index, ApiError::internal(crash)))),
+            }
+        }
+        // An answer is logged if the client receives any of it.
+        if self.is_streamed {
+            answers.retain(|it| it.is_complete() || it.record.answer.sequence().completion > 0);
+        } else if failure.is_some() || self.sender.is_closed() {
+            answers.clear();
+        }
+        let bill = match failure {
+            Some(_) => Bill::default(),
+            None => self.bill(&answers),
+        };
+        let records = answers.iter().map(|it| it.record.clone()).collect();
+        if let Err(error) = self.recorder.record(records, bill).await {
+            answers.clear();
+            failure = Some((0, error));
+        }
+        // This leaves the logged answers alone.
+        for id in self.ids {
+            self.recorder.proofs.withdraw(id);
+        }
+        // The client may send its next request as soon as it sees the end of this one.
+        drop(self.admission);
+
+        let mut chunks = Vec::new();
+        for answer in answers {
+            let is_complete = answer.is_complete();
+            if let Some(timer) = answer.timer.filter(|_| is_complete) {
+                timer.note_completion();
+            }
+            if is_complete || failure.is_none() {
+                chunks.push((answer.index, answer.chunk));
+            }
+        }
+        // Clients stop reading at an error, so it comes last.
+        chunks.extend(failure.map(|(index, error)| (index, Chunk::Failed(error))));
+        for chunk in chunks {
+            // A failed send is harmless: the answers of a disconnected client are still in the log.
+            let sending = tokio::time::timeout(STALL_TIMEOUT, self.sender.send(chunk));
+            if sending.await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Returns the `usage` of a response with these answers, in which each prompt counts once.
+    fn bill(&self, answers: &[EndedAnswer]) -> Bill {
+        let mut bill = Bill::default();
+        let mut prompts = BTreeSet::new();
+        for answer in answers {
+            let is_first = prompts.insert(answer.index / self.choices_per_prompt);
+            bill.add(&answer.record.answer, is_first);
+        }
+        bill
+    }
+}
