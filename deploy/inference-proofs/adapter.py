@@ -284,6 +284,8 @@ def prove_one(at: int, request: list[int], model: Path, tokens: int, phases: dic
         prompt = write_ids(scratch, "prompt", request)
         choice = ["--ignore-eos", "--max-tokens", str(tokens), *Configuration.from_environment().prove_options()]
         result = run_json("prove", "--model", model, "--batch", prompt, *choice, "--out", folder / PART)
+    # Only its owner can read a new proof, and the benchmark may collect it as another user.
+    (folder / PART).chmod(0o644)
     for phase in result["phases"]:
         name = re.sub("[^a-z0-9_]", "_", phase["name"].lower())
         phases[name] = phases.get(name, 0.0) + phase["seconds"]

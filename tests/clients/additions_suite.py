@@ -112,7 +112,9 @@ class Additions(unittest.TestCase):
         """A server continues only proofs with the same salt."""
         cases = [{"given": '{"model":"continues"}'}] * 2
         with tempfile.TemporaryDirectory() as folder:
-            bodies = [body for kept in ((), (), folder, folder) for body in post_together(start(checkpoints=kept), httpx.Client, cases)]
+            bodies = [
+                body for kept in ((), (), folder, folder) for body in post_together(start(checkpoints=kept), httpx.Client, cases)
+            ]
         salts = [json.loads(body)["cache_salt"] for body in bodies]
         self.assertEqual([salts.index(salt) for salt in salts], [0, 0, 2, 2, 4, 4, 4, 4])
 

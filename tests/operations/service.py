@@ -183,9 +183,10 @@ class Service:
         # An answer is logged before it is sent, so one that was cut off may be billed too.
         assert len(lines) - len(delivered) <= len(self.failures)
         (bill,) = obelysk("--home s2 key usage --from 2020-01-01")
-        assert bill["answers"] == len(lines)
-        assert bill["completion_tokens"] == sum(line["completion_tokens"] for line in lines)
-        print(f"{len(delivered)} answers were delivered and proved, and {len(lines)} logged and billed")
+        billed = [line for line in lines if line["finish"] != "error"]
+        assert bill["answers"] == len(billed)
+        assert bill["completion_tokens"] == sum(line["completion_tokens"] for line in billed)
+        print(f"{len(delivered)} answers were delivered and proved, {len(lines)} logged and {len(billed)} billed")
 
 
 def service(_: Namespace) -> None:

@@ -26,7 +26,9 @@ pub async fn a_crash_between_proof_and_receipt_pays_once(world: &WalletFixture) 
                 node_proxy.url
             );
             node_proxy.inject(SEND_METHOD, 0, fault);
-            node_proxy.crash(world.run_as(&fred, &command_line)).await;
+            node_proxy
+                .crash(world.repeat_as(&fred, &command_line))
+                .await;
             let scan_text = world.run_as(&fred, "scan").await.expect("scans").text;
             assert!(
                 scan_text.contains(if expected_submissions == 2 {
@@ -118,7 +120,7 @@ pub async fn a_relayer_that_withholds_a_spend_cannot_cause_a_double_payment(worl
     );
     relay_proxy.inject("pool_carry", 0, Fault::DropResponse);
     relay_proxy
-        .crash(world.run_as(&gina, &pay(10, &relayer_options)))
+        .crash(world.repeat_as(&gina, &pay(10, &relayer_options)))
         .await;
     for command_line in [
         pay(10, &format!("{relayer_options} --dry-run")),

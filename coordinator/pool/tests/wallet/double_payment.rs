@@ -193,12 +193,12 @@ pub async fn a_dropped_or_pending_deposit_is_not_repeated(world: &WalletFixture)
     let line = deposit("@account0").replace(&node_proxy.url, &second_proxy.url);
     assert_fails(
         second_proxy
-            .while_held(world.run_as(&rita, &line), async {})
+            .while_held(world.repeat_as(&rita, &line), async {})
             .await,
         "not today",
     );
     world
-        .run_as(&rita, &deposit("@account1"))
+        .repeat_as(&rita, &deposit("@account1"))
         .await
         .expect("deposits");
     assert_eq!(world.balance(&rita).await, "11");
