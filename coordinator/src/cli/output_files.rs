@@ -211,14 +211,14 @@ mod tests {
             ("verify @b @a --model m --save-checkpoint @a", "PROOFS"),
             ("verify @b --model @a --save-checkpoint @a", "--model"),
             ("compress @a --model m --out @a", "PROOF"),
-            ("submit @a --model m --receipt @a", "PROOF"),
+            ("submit @a --model m --network devnet --receipt @a", "PROOF"),
             ("audit check @a --model m --page @a", "REPORT"),
             (
                 "audit --receipts @audit/report.json --out @audit",
                 "--receipts",
             ),
             (
-                "log export --out @home/serve/log/log.jsonl",
+                "log export --from 0 --to 0 --out @home/serve/log/log.jsonl",
                 "the home folder",
             ),
             ("cluster job fetch 01 --client @a --out @a", "--client"),

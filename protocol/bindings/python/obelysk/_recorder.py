@@ -138,8 +138,8 @@ class Recorder:
         """Take the options of `verify_response`, except `sent_at`, `raw` and `api`. Proofs come from where each request went.
 
         Unless `add_fields` is False, a request gets `oldest_verifier`, `continued_proofs` and a random `cache_salt` if its server
-        knows them, and a random seed if it is sampled without one. `exchanges` has the requests with these fields. Checkpoints and
-        the salt are kept in memory, unless `checkpoints` names a folder.
+        knows them, and a random seed if it is sampled without one. `exchanges` has the requests with these fields. Checkpoints
+        and the salt are kept in memory, unless `checkpoints` names a folder.
 
         With `verify_each`, the client gets a response only once it is verified, so an agent never acts on an unproved answer.
         Otherwise the request fails with the verifier's error, and after a rejection so do all later ones.
