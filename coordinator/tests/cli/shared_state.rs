@@ -272,10 +272,6 @@ fn servers_share_keys_quotas_demands_and_stored_responses_and_refuse_without_the
         }
     };
     wait_for_status([&a, &b], "/v1/models", &[], 401);
-    // The quota is written after the key, so a server may learn of it one reload later.
-    wait_until("the quota is known", || {
-        (b.get("/v1/usage", &[&bearer]).json()["monthly_tokens"] == 3).then_some(())
-    });
     let tokens = a.post(COMPLETIONS, &[&bearer], &plain).json()["usage"]["total_tokens"].take();
     assert_eq!(b.get("/v1/usage", &[&bearer]).json()["tokens"], tokens);
     let refusal = b.post(COMPLETIONS, &[&bearer], &plain);
