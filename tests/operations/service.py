@@ -114,7 +114,7 @@ class Service:
         Path(name).mkdir(exist_ok=True)
         shutil.copy(f"{credential_from}/client.toml", name)
         options = f"--port {PORTS[name]} --behind-proxy --batch-wait 3s --coordinator {self.cluster.address} {SHARED}"
-        self.servers[name] = start(name, f"obelysk --home {name} serve --model toy {options}")
+        self.servers[name] = start(name, f"obelysk --home {name} serve --model toy --public-model toy {options}")
         wait_until(f"{name} is ready", lambda: request(f"http://127.0.0.1:{PORTS[name]}/ready"))
 
     def pinned_keys(self, url: str) -> list[str]:
@@ -183,9 +183,10 @@ class Service:
         # An answer is logged before it is sent, so one that was cut off may be billed too.
         assert len(lines) - len(delivered) <= len(self.failures)
         (bill,) = obelysk("--home s2 key usage --from 2020-01-01")
-        assert bill["answers"] == len(lines)
-        assert bill["completion_tokens"] == sum(line["completion_tokens"] for line in lines)
-        print(f"{len(delivered)} answers were delivered and proved, and {len(lines)} logged and billed")
+        billed = [line for line in lines if line["finish"] != "error"]
+        assert bill["answers"] == len(billed)
+        assert bill["completion_tokens"] == sum(line["completion_tokens"] for line in billed)
+        print(f"{len(delivered)} answers were delivered and proved, {len(lines)} logged and {len(billed)} billed")
 
 
 def service(_: Namespace) -> None:
