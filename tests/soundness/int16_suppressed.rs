@@ -16,6 +16,7 @@ use obelysk_protocol::circuit::decoding::{Candidate, Decoding, DecodingOption};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, LayerFeatures};
 use obelysk_protocol::circuit::int16::{ABSENT, LOGIT_TOP, dimensions};
 use obelysk_protocol::circuit::lists::{self, SequenceLists, TokenMask};
+use obelysk_protocol::circuit::padded::Padded;
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
 use std::sync::LazyLock;
 
@@ -170,6 +171,45 @@ fn a_prover_who_writes_a_suppressed_token_is_rejected() {
             proved("honest", &forger(&honest), "Ok(())"),
             proved("greedy", &greedy, "Lookups"),
             proved("true-gaps", &true_gaps, VIOLATED),
+        ],
+    );
+}
+
+fn padded(ordinary: &PublicInput) -> PublicInput {
+    let padded = Padded::new(&CASE.toy.model.descriptor, ordinary);
+    padded.unwrap().input()
+}
+
+#[test]
+fn filler_may_have_a_suppressed_token_but_a_padded_answer_may_not() {
+    let model = CASE.model_descriptor();
+    let padded_answer = |mask: TokenMask| {
+        let (given, lists) = answer(Decoding::default(), &[mask]);
+        padded(&PublicInput {
+            ids: given.ids(),
+            sequences: vec![given.sequence()],
+            output: lists::encode(&[lists]),
+        })
+    };
+    let mut honest = [TokenMask::free(), TokenMask::from_iter([5, 17])].map(padded_answer);
+    for input in &mut honest {
+        for position in PROMPT.len() + 1..input.ids.len() {
+            input.ids[position] = 17;
+            assert_eq!(lists::check(model, input), Ok(()), "{position}");
+        }
+    }
+
+    let chosen = SequenceLists::masked(vec![TokenMask::from_iter([17])]);
+    let refusal = lists::check(model, &padded(&false_statement(None, chosen))).unwrap_err();
+    assert!(refusal.to_string().contains("has a suppressed token"));
+    // Without choices, the circuit refuses the token, as it does without padding.
+    let free = padded(&false_statement(None, SequenceLists::default()));
+    check_and_export(
+        "suppressed-padded",
+        &[
+            proved("honest-filler", &forger(&honest[0]), "Ok(())"),
+            proved("honest-choices", &forger(&honest[1]), "Ok(())"),
+            proved("answer", &forger(&free), "Lookups"),
         ],
     );
 }

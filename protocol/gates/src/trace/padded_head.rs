@@ -169,7 +169,11 @@ impl<'a, 't> PaddedHead<'a, 't> {
 }
 
 /// Returns statements of a class with its least and greatest lengths, and with choices. Neighbouring ids differ.
-fn samples(class: Class, vocab: u32) -> Result<Vec<Padded>, VerifyError> {
+fn samples(class: Class, model: &Int16Model) -> Result<Vec<Padded>, VerifyError> {
+    let vocab = model.vocab;
+    // No head can be built for an answer with choices and a suppressed token. A model always has another.
+    let suppressed = model.suppressed_tokens();
+    let tokens = Vec::from_iter((0..vocab).filter(|id| suppressed.binary_search(id).is_err()));
     let Class { rows, checked, .. } = class;
     let half = checked.div_ceil(2);
     let lengths = [
@@ -179,7 +183,9 @@ fn samples(class: Class, vocab: u32) -> Result<Vec<Padded>, VerifyError> {
         (rows + 1 - checked, checked),
     ];
     let sample = |(index, (prompt, completion)): (usize, (u32, u32))| {
-        let ids = Vec::from_iter((1..=prompt + completion).map(|k| k * 7919 % vocab));
+        let ids = Vec::from_iter(
+            (1..=prompt + completion).map(|k| tokens[k as usize * 7919 % tokens.len()]),
+        );
         let mask = |(position, &id): (u32, &u32)| match position < CHOICE_POSITIONS
             && (index + position as usize).is_multiple_of(3)
         {
@@ -213,7 +219,7 @@ impl LengthProber<'_> {
         let blank = self.class.blank().input();
         let sibling = Class::new(self.class.rows, self.class.checked.div_ceil(2));
         let other = PublicInput {
-            output: samples(sibling, self.model.vocab)?[0].input().output,
+            output: samples(sibling, self.model)?[0].input().output,
             ..blank.clone()
         };
         let is_same = (self.build)(other)? == (self.build)(blank)?;
@@ -223,7 +229,7 @@ impl LengthProber<'_> {
     /// Requires that the head of each sample is the blank one with only the changes that the gates make.
     pub fn check_head(&self, token_use: &TokenUse) -> Result<(), GateError> {
         let blank = without_masks((self.build)(self.class.blank().input())?);
-        for sample in samples(self.class, self.model.vocab)? {
+        for sample in samples(self.class, self.model)? {
             let built = without_masks((self.build)(sample.input())?);
             if self.predict(blank.clone(), token_use, &sample) != Some(built) {
                 return Err(UNKNOWN_USE);

@@ -153,10 +153,11 @@ pub fn check_text(model: &Int16Model, text: Text<'_>) -> Result<(), ListsError> 
         return Ok(());
     }
     logit_fraction(model)?;
-    check_no_suppressed_answer(model, text)?;
+    // The sequence in a padded header only describes the rows, so no rule about answers applies to it.
     if let Some(padded) = Padded::read(input)? {
         return check_padded(model, text, &padded);
     }
+    check_no_suppressed_answer(model, text)?;
     let max_mass = ((1u64 << MASS_LIMB_LOG) - 1) * model.head_outputs() as u64;
     for SequenceLists {
         choices,
@@ -193,7 +194,8 @@ pub fn check_text(model: &Int16Model, text: Text<'_>) -> Result<(), ListsError> 
     LogitBounds::new(model, text).map(drop)
 }
 
-/// Checks the rules of a padded statement that depend on the model.
+/// Checks the rules of a padded statement that depend on the model, and then the statement without
+/// its filler.
 fn check_padded(model: &Int16Model, text: Text<'_>, padded: &Padded) -> Result<(), ListsError> {
     if text.prefix.is_some() {
         return Err(ListsError::NotPaddable("it must not be a continued proof"));
