@@ -1,8 +1,10 @@
 //! Provides the model under attack, and the verdicts on its proofs.
 
 use crate::continued::{register, toy};
+use crate::fine_attention::with_fine_attention;
 use crate::joint::JointModel;
-use obelysk_model::toy::{Int16Toy, int16};
+use obelysk_model::toy::{Int16Toy, int16, int16_with_features};
+use obelysk_protocol::circuit::descriptor::LayerFeatures;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::continued::{LinkHeader, check_link};
 use obelysk_protocol::verifier::{
@@ -18,13 +20,22 @@ pub static MODEL: LazyLock<JointModel> = LazyLock::new(|| model(0));
 
 /// Registers a toy whose second group has only the head, and so no state.
 pub fn model(seed: u64) -> JointModel {
-    let toy = Int16Toy {
+    register(int16(&shape(seed)), &[LAYERS + 1, 1], 1)
+}
+
+/// Like [`MODEL`], with fine attention.
+pub static FINE_MODEL: LazyLock<JointModel> = LazyLock::new(|| {
+    let model = int16_with_features(&shape(0), &vec![LayerFeatures::default(); LAYERS]);
+    register(with_fine_attention(model), &[LAYERS + 1, 1], 1)
+});
+
+fn shape(seed: u64) -> Int16Toy {
+    Int16Toy {
         seed,
         layers: LAYERS,
         vocab: VOCAB,
         ..toy(0)
-    };
-    register(int16(&toy), &[LAYERS + 1, 1], 1)
+    }
 }
 
 /// Returns the verdict of a caller that trusts these checkpoints, and accepts any decoding and masks.

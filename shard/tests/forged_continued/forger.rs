@@ -9,6 +9,7 @@ use obelysk_model::infer::int16::{self, FeatureTrace, LayerState};
 use obelysk_model::toy::int16_of;
 use obelysk_protocol::circuit::attention::ExpTables;
 use obelysk_protocol::circuit::continued::{PAGE_TOKENS, Prefix, StateLayout, Text};
+use obelysk_protocol::circuit::int16::{IndexedScores, Mass};
 use obelysk_protocol::circuit::merge::merge;
 use obelysk_protocol::circuit::{Circuit, PublicInput, build_for_text, exp_tables};
 use obelysk_protocol::field::{M31, ONE, QM31, inner, signed};
@@ -117,6 +118,8 @@ pub struct ScoreCheat<'a> {
     /// The root that it states in place of its histogram's.
     pub root: Option<Digest>,
     pub grinds: bool,
+    /// The table that it reads in place of the layer's.
+    pub mass: Option<Mass>,
     /// Changes the messages once they are proved.
     pub tamper: fn(&mut HistogramProof),
 }
@@ -127,6 +130,7 @@ impl Default for ScoreCheat<'_> {
             kernels: &*BACKEND,
             root: None,
             grinds: true,
+            mass: None,
             tamper: |_| {},
         }
     }
@@ -256,6 +260,13 @@ impl Witness {
             None => column_index(circuit, name),
         };
         &mut self.columns[layer + 1][index]
+    }
+
+    /// Returns the trees of the first layer's indexed scores.
+    pub fn indexed_scores(&self) -> IndexedScores {
+        let model = int16_of(&self.model.model);
+        let scores = IndexedScores::of_span(model, &(1..2), &self.circuits[1]);
+        scores.unwrap().unwrap()
     }
 
     /// Changes a cell of a new page, in the state and in its column alike. Returns its new value.
@@ -578,7 +589,10 @@ impl CommittedGroup {
         } else {
             ScoreCheat::default()
         };
-        let scores = indexed_scores(model, statement, span, circuit).unwrap();
+        let mut scores = indexed_scores(model, statement, span, circuit).unwrap();
+        if let Some((scores, mass)) = scores.as_mut().zip(cheat.mass) {
+            scores.mass = mass;
+        }
         let mut histogram = None;
         let mut commit = |rows: &[QM31]| {
             let cells = histogram_rows(rows);

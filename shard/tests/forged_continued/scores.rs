@@ -1,17 +1,18 @@
 //! Forges the weights of indexed scores, their histogram and their trees.
 
-use super::fixture::{MODEL, error, verdict};
+use super::fixture::{FINE_MODEL, MODEL, error, verdict};
 use super::forger::{ForgedLink, Parent, ScoreCheat, Witness};
 use super::states::parent_of;
 use crate::continued::{prove, random_ids, state_of};
+use crate::joint::JointModel;
 use obelysk_protocol::circuit::continued::{Answer, PAGE_TOKENS};
 use obelysk_protocol::circuit::int16::{EXP_LOG, MASKED_INDEX, Mass};
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::circuit::segment::Coord;
 use obelysk_protocol::field::{FieldExpOps, M31, ONE, QM31, ZERO, signed};
-use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::opening::OpeningError;
 use obelysk_protocol::verifier::points::Points;
+use obelysk_protocol::verifier::{Rejection, VerifyError, VerifyOptions, verify};
 use obelysk_shard::kernels::CommitKernels;
 use obelysk_shard::kernels::indices::IndexKernels;
 use obelysk_shard::kernels::proof::ProofKernels;
@@ -25,16 +26,22 @@ const NEW: usize = 256;
 const QUERIES: usize = 64;
 /// The scores of the first queries and the first page, which follows the four own blocks.
 const FIRST_PAGE: &str = "score.0.4.0.index";
+const FIRST_PAGE_SCORES: &str = "score.0.4.0.sum";
+/// The bits that the toy drops from a score.
+const SCORE_SHIFT: u32 = 9;
 const FINAL_SUMCHECK: VerifyError = VerifyError::FinalClaim("constraints, lookups and relations");
 const WEIGHTS: VerifyError = VerifyError::FinalClaim("attention weights");
 
 static HISTORY: LazyLock<Vec<u32>> = LazyLock::new(|| random_ids(INHERITED, 1));
 static PARENT: LazyLock<Parent> = LazyLock::new(|| parent_of(&MODEL, &HISTORY));
-static WITNESS: LazyLock<Witness> = LazyLock::new(|| {
+static WITNESS: LazyLock<Witness> = LazyLock::new(|| step_after(&MODEL, &PARENT));
+
+fn step_after(model: &'static JointModel, parent: &Parent) -> Witness {
     let prompt = [HISTORY.clone(), random_ids(NEW, 2)].concat();
     let answer = Answer::new(&prompt, &[0], None, SequenceLists::default()).unwrap();
-    Witness::generating(answer.link(INHERITED..prompt.len()), &PARENT.layers)
-});
+    let statement = answer.link(INHERITED..prompt.len());
+    Witness::of_model(model, statement, &parent.layers).with_own_tokens(&parent.layers)
+}
 
 /// Returns the error for which the first layer's span rejects a link.
 #[track_caller]
@@ -69,7 +76,14 @@ enum Lie {
     Entry(usize),
     /// Two blocks of the same queries have opposite errors, so their sum is true.
     OppositeClaims,
+    /// Both trees have errors, in every block whose number is a multiple of this. They cancel unless
+    /// each tree has a weight of its own.
+    OppositeTrees(usize),
     Histogram,
+    /// The histogram, with a row without entries changed so that its poles are right at this beta.
+    HistogramFor(QM31),
+    /// Claims, histogram and trees are true sums, but with another first coordinate than the verifier's.
+    OtherPoint,
     /// The histogram and the trees of scores.
     Trees,
     /// It commits to the true histogram, and changes a numerator of its tree so that the sums agree.
@@ -93,25 +107,41 @@ struct LyingKernels {
     /// The histogram of the forged copy.
     forged_histogram: RefCell<Vec<QM31>>,
     beta: Cell<QM31>,
+    /// The number of trees whose claims it has made.
+    claimed_trees: Cell<usize>,
+}
+
+/// Returns the coordinate that [`Lie::OtherPoint`] uses in place of `z`, and the factor that keeps the
+/// weight of leaf 0.
+fn other_coordinate(z: QM31) -> (QM31, QM31) {
+    let other = z + ONE;
+    (other, (ONE - z) / (ONE - other))
 }
 
 impl LyingKernels {
-    fn forge(lie: Lie) -> ForgedLink {
+    fn new(lie: Lie, [honest, forged]: [Vec<M31>; 2]) -> Self {
         let simd = Simd::default();
-        let [honest, forged] = exchanged_weights();
-        let kernels = Self {
+        Self {
             forged: simd.column(&forged),
             simd,
             lie,
             honest,
             forged_histogram: RefCell::default(),
             beta: Cell::new(ZERO),
-        };
+            claimed_trees: Cell::new(0),
+        }
+    }
+
+    fn prove(&self, witness: &Witness) -> ForgedLink {
         let cheat = ScoreCheat {
-            kernels: &kernels,
+            kernels: self,
             ..ScoreCheat::default()
         };
-        WITNESS.prove_with(Some(&PARENT), cheat)
+        witness.prove_with(Some(&PARENT), cheat)
+    }
+
+    fn forge(lie: Lie) -> ForgedLink {
+        Self::new(lie, exchanged_weights()).prove(&WITNESS)
     }
 
     fn columns<'a>(&'a self, columns: &[&'a Column], is_forged: bool) -> Vec<&'a Column> {
@@ -129,7 +159,7 @@ impl LyingKernels {
 
 impl IndexKernels<Simd> for LyingKernels {
     fn largest_index(&self, columns: &[&Column]) -> u32 {
-        let largest = self.simd.largest_index(columns);
+        let largest = self.simd.largest_index(&self.columns(columns, true));
         match self.lie {
             Lie::ShortHistogram => largest / 2,
             Lie::LongHistogram => largest * 2,
@@ -147,6 +177,7 @@ impl IndexKernels<Simd> for LyingKernels {
         let vectors = |is_forged| {
             (self.simd).entry_vectors(&self.columns(columns, is_forged), mass, point, points)
         };
+        let tree = self.claimed_trees.replace(self.claimed_trees.get() + 1);
         let mut blocks = vectors(false)?;
         match self.lie {
             Lie::ShortHistogram | Lie::LongHistogram | Lie::MissingBlock => {}
@@ -162,6 +193,30 @@ impl IndexKernels<Simd> for LyingKernels {
                     block[1] = self.simd.ext(before);
                 }
             }
+            Lie::OppositeTrees(step) => {
+                // With alternating signs, each query's sum stays true, and the claim's error does not
+                // depend on the number of keys.
+                for block in blocks.iter_mut().step_by(step) {
+                    let mut before = self.simd.to_host(&block[1]);
+                    for (key, sum) in before.iter_mut().enumerate() {
+                        *sum += [ONE, -ONE][(tree + key) % 2];
+                    }
+                    block[1] = self.simd.ext(before);
+                }
+            }
+            Lie::OtherPoint => {
+                let Coord::Rho(first) = point[0] else {
+                    unreachable!("a point begins with its queries");
+                };
+                let mut points = points.clone();
+                let (other, scale) = other_coordinate(points.rho[first]);
+                points.rho[first] = other;
+                blocks = self.simd.entry_vectors(columns, mass, point, &points)?;
+                for vector in blocks.iter_mut().flatten() {
+                    let sums = self.simd.to_host(vector).into_iter();
+                    *vector = self.simd.ext(sums.map(|sum| sum * scale).collect());
+                }
+            }
             _ => blocks = vectors(true)?,
         }
         Ok(blocks)
@@ -174,11 +229,29 @@ impl IndexKernels<Simd> for LyingKernels {
         factor: QM31,
         out: &mut [QM31],
     ) {
+        let (mut point, mut factor) = (point.to_vec(), factor);
+        if self.lie == Lie::OtherPoint {
+            let (other, scale) = other_coordinate(point[0]);
+            point[0] = other;
+            factor *= scale;
+        }
+        let add = |is_forged, rows: &mut [QM31]| {
+            (self.simd).add_to_histogram(&self.columns(columns, is_forged), &point, factor, rows);
+        };
         let forged = &mut *self.forged_histogram.borrow_mut();
         forged.resize(out.len(), ZERO);
-        let is_forged = matches!(self.lie, Lie::Histogram | Lie::Trees);
-        for (is_forged, rows) in [(true, &mut forged[..]), (is_forged, out)] {
-            (self.simd).add_to_histogram(&self.columns(columns, is_forged), point, factor, rows);
+        add(true, forged);
+        let is_forged = matches!(self.lie, Lie::Histogram | Lie::HistogramFor(_) | Lie::Trees);
+        add(is_forged, out);
+        if let Lie::HistogramFor(beta) = self.lie {
+            let [mut true_rows, mut false_rows] = [0, 1].map(|_| vec![ZERO; out.len()]);
+            add(false, &mut true_rows);
+            add(true, &mut false_rows);
+            let pole = |x: usize| beta - signed(x as i64);
+            let last = out.len() - 1;
+            for x in (0..last).filter(|&x| true_rows[x] != false_rows[x]) {
+                out[last] += (true_rows[x] - false_rows[x]) * pole(last) / pole(x);
+            }
         }
     }
 
@@ -186,7 +259,13 @@ impl IndexKernels<Simd> for LyingKernels {
         self.beta.set(beta);
         let mut columns = self.columns(columns, self.lie == Lie::Trees);
         columns.truncate(columns.len() - usize::from(self.lie == Lie::MissingBlock));
-        self.simd.weighted_tree(&columns, beta, weights)
+        let mut weights = weights.to_vec();
+        if self.lie == Lie::OtherPoint {
+            // An odd weight is z / (1 - z).
+            let (other, _) = other_coordinate(weights[0] / (ONE + weights[0]));
+            weights[0] = other / (ONE - other);
+        }
+        self.simd.weighted_tree(&columns, beta, &weights)
     }
 
     fn fractions(&self, numerators: &[QM31], denominators: &[QM31]) -> Fractions {
@@ -247,6 +326,71 @@ fn the_histograms_tree_must_have_the_committed_rows_and_the_public_denominators(
     );
 }
 
+/// Every equation of the circuit holds, so only delta stops this forgery.
+#[test]
+fn errors_must_not_cancel_between_trees() {
+    let [pages, own] = &WITNESS.indexed_scores().trees[..] else {
+        panic!("the pages and the own blocks have one tree each");
+    };
+    // These blocks have the same total weight in both trees, whatever gamma is.
+    let step = 1 << pages.blocks_log().min(own.blocks_log());
+    let forged = LyingKernels::forge(Lie::OppositeTrees(step));
+    assert_eq!(error_in_first_layer(&forged), WEIGHTS);
+}
+
+/// The second proof would be accepted if beta did not depend on the histogram.
+#[test]
+fn a_histogram_cannot_hide_a_false_claim_at_an_expected_beta() {
+    let rehearsal = LyingKernels::new(Lie::Histogram, exchanged_weights());
+    rehearsal.prove(&WITNESS);
+    let forged = LyingKernels::forge(Lie::HistogramFor(rehearsal.beta.get()));
+    assert_eq!(error_in_first_layer(&forged), WEIGHTS);
+}
+
+/// The sums balance, so only the leaves show which weights the tree has used.
+#[test]
+fn a_tree_must_have_the_verifiers_odd_weights() {
+    let expected = VerifyError::FinalClaim("numerators of the scores");
+    let forged = LyingKernels::forge(Lie::OtherPoint);
+    assert_eq!(error_in_first_layer(&forged), expected);
+}
+
+/// The sums balance here too.
+#[test]
+fn a_fine_layer_must_not_have_standard_weights() {
+    let parent = parent_of(&FINE_MODEL, &HISTORY);
+    let cheat = ScoreCheat {
+        mass: Some(Mass::Standard),
+        ..ScoreCheat::default()
+    };
+    let forged = step_after(&FINE_MODEL, &parent).prove_with(Some(&parent), cheat);
+    let options = VerifyOptions::any_statement().checkpoint(&parent.checkpoint);
+    match verify(&FINE_MODEL.registered, &forged.bytes, &options).map(drop) {
+        Err(Rejection::Proof(VerifyError::Segment { index: 1, source })) => {
+            let expected = VerifyError::FinalClaim("denominators of the histogram");
+            assert_eq!(*source, expected);
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn an_index_outside_the_table_cannot_count_as_one_inside() {
+    for (index, counted_as) in [(-1, 0), ((1 << EXP_LOG) + 5, 5)] {
+        let mut witness = WITNESS.clone();
+        let indices = witness.column(0, FIRST_PAGE);
+        let decrease = indices[0] - signed(index);
+        indices[0] = signed(index);
+        let committed = indices.to_vec();
+        let mut counted = committed.clone();
+        counted[0] = signed(counted_as);
+        // The score follows, so that the remainder passes its range check.
+        witness.column(0, FIRST_PAGE_SCORES)[0] += decrease * signed(1 << SCORE_SHIFT);
+        let forged = LyingKernels::new(Lie::Histogram, [committed, counted]).prove(&witness);
+        assert_eq!(error_in_first_layer(&forged), WEIGHTS, "{index}");
+    }
+}
+
 #[test]
 fn every_index_must_be_a_leaf_and_a_row_of_the_histogram() {
     assert_eq!(
@@ -276,12 +420,12 @@ fn a_longer_histogram_changes_only_the_bytes() {
 
 #[test]
 fn an_index_must_not_wrap_around_the_field() {
-    // The toy's score shift is 9, and 2^31 is 1. So this lowers the remainder by 1, and passes the range
+    // 2^31 is 1. So this lowers the remainder by 1, and passes the range
     // check. A near key would lose its weight that way. A far one keeps every equation true.
     let mut witness = WITNESS.clone();
     let indices = witness.column(0, FIRST_PAGE);
     let far = indices.iter_mut().find(|index| index.0 > 1 << EXP_LOG);
-    *far.unwrap() += signed(1 << (31 - 9));
+    *far.unwrap() += signed(1 << (31 - SCORE_SHIFT));
     assert_eq!(error_in_first_layer(&witness.prove(Some(&PARENT))), WEIGHTS);
 }
 
@@ -336,7 +480,7 @@ fn the_histogram_must_be_committed_and_ground_before_its_challenges() {
         "{rejection}"
     );
 
-    // The nonce is for one root. The histogram's size directly precedes it, and the toy's score shift is 9.
+    // The nonce is for one root. The histogram's size directly precedes it.
     let root_at = forged
         .bytes
         .windows(32)
@@ -350,7 +494,7 @@ fn the_histogram_must_be_committed_and_ground_before_its_challenges() {
         "{rejection}"
     );
     let mut oversized = forged.bytes;
-    oversized[root_at - 4] = 29 - 9 + 1;
+    oversized[root_at - 4] = 29 - SCORE_SHIFT as u8 + 1;
     let rejection = error(&oversized, &[&PARENT.checkpoint]);
     assert!(
         rejection
