@@ -6,15 +6,17 @@ use crate::int16::toys::input;
 use crate::joint::JointModel;
 use obelysk_model::IntegerModel;
 use obelysk_model::toy::{Int16Toy, all_features, int16_with_features, latent_features, slices};
-use obelysk_protocol::circuit::LayerForm;
-use obelysk_protocol::circuit::continued::{Answer, MAX_CONTINUED_TOKENS};
+use obelysk_protocol::circuit::continued::{Answer, MAX_CONTINUED_TOKENS, Text};
 use obelysk_protocol::circuit::descriptor::{Descriptor, LayerFeatures};
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
+use obelysk_protocol::circuit::{LayerForm, build_for_text, exp_tables};
+use obelysk_protocol::field::P;
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::Checkpoint;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::continued::Link;
+use obelysk_protocol::verifier::plan::item_count;
 use obelysk_protocol::verifier::registration::Registration;
 use std::fs;
 use std::path::Path;
@@ -54,6 +56,37 @@ fn only_fine_attention_continues_beyond_16384_rows() {
     let fine = register(with_fine_attention(long_model()), &[2, 1], 1);
     for (model, limit) in [(standard, MAX_LONG_TOKENS), (fine, MAX_CONTINUED_TOKENS)] {
         assert!(admits(&model, limit) && !admits(&model, limit + 1));
+    }
+}
+
+/// A link has a product for each block and page, and no grinding protects the challenge that batches
+/// them. The guide on security levels states these figures.
+#[test]
+fn a_late_link_has_more_than_108_bits_but_not_110() {
+    let inherited = MAX_CONTINUED_TOKENS - 512;
+    let prompt = vec![1; MAX_CONTINUED_TOKENS];
+    let answer = Answer::new(&prompt, &[1], None, SequenceLists::default()).unwrap();
+    let (input, prefix) = answer.link(inherited..prompt.len());
+    let text = Text {
+        input: &input,
+        prefix: Some(&prefix),
+    };
+    let small = register(with_fine_attention(long_model()), &[2, 1], 1);
+    let form = Registration::from(&small.registered).layer_form_of(text);
+    // The first are SmolLM2's heads.
+    for (kv_heads, group, expected_bits) in [(3, 3, 109.0), (10, 4, 108.0)] {
+        let shape = Int16Toy {
+            kv_heads,
+            group,
+            head_dim: 64,
+            positions: 2 * MAX_CONTINUED_TOKENS as u32,
+            ..toy(0)
+        };
+        let model = with_fine_attention(int16_with_features(&shape, &[LayerFeatures::default()]));
+        let layer = build_for_text(&model.descriptor, &exp_tables(), text, 1, form).unwrap();
+        let degree = item_count(&layer).max(layer.products.len());
+        let bits = 4.0 * f64::from(P).log2() - (degree as f64).log2();
+        assert_eq!(bits.floor(), expected_bits, "degree {degree}");
     }
 }
 

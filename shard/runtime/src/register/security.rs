@@ -1,5 +1,6 @@
 //! Derives a model's security parameters from the level that the user asks for, such that the
-//! model's largest statement still reaches it (`docs/specification/soundness.md` §8).
+//! model's largest statement without passes or a history still reaches it
+//! (`docs/specification/soundness.md` §8).
 
 use super::has_hidden_weights;
 use crate::error::{Error, RegistrationError};
@@ -27,7 +28,7 @@ const ROWS_OF_MOST_BLOCKS: usize = 512;
 /// A bound on the degree of the challenges that batch nothing: the coordinates of a point.
 const MAX_POINT_DEGREE: usize = 64;
 
-/// The security level, in bits, that every proof of a registration reaches.
+/// The security level of a registration, in bits. Every verdict states the level of its own proof.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
@@ -37,7 +38,7 @@ pub enum Security {
     #[cfg_attr(feature = "clap", value(name = "100"))]
     #[default]
     Bits100,
-    /// Proofs are about a tenth larger.
+    /// Proofs are about a tenth larger. Those of more than 4,096 tokens can have a few bits fewer.
     #[cfg_attr(feature = "clap", value(name = "110"))]
     Bits110,
     /// Proofs are about a quarter larger, and need much more proof of work. Not for contracts or
