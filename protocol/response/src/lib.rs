@@ -8,6 +8,7 @@
 pub mod grammar;
 pub mod json;
 pub mod known;
+mod loaded_tokenizer;
 pub mod receipt;
 pub mod received;
 pub mod reply;

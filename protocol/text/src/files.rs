@@ -61,6 +61,7 @@ struct ManifestEntry {
 pub struct CoveredFiles<'a> {
     files: BTreeMap<&'static str, &'a [u8]>,
     lists_all_files: bool,
+    tokenizer_digest: Option<blake3::Hash>,
     /// Those of the [`ENCODER_FILES`] that the manifest lists, if the right contents were given.
     encoder_files: BTreeMap<&'static str, Option<&'a [u8]>>,
 }
@@ -84,16 +85,17 @@ impl<'a> CoveredFiles<'a> {
         let manifest: Manifest = parse_json(MANIFEST_FILE, manifest)?;
         let lists_all_files = manifest.format >= COMPLETE_FORMAT;
         let mut files = BTreeMap::new();
+        let mut tokenizer_digest = None;
         for name in [TOKENIZER_FILE]
             .into_iter()
             .chain(chat::FILES)
             .chain(eos::FILES)
         {
             let listed = manifest.files.iter().find(|entry| entry.name == name);
-            match (given.get(name), listed) {
-                (Some(bytes), Some(entry))
-                    if blake3::hash(bytes).to_hex().as_str() != entry.blake3 =>
-                {
+            let bytes = given.get(name).copied();
+            let digest = bytes.map(blake3::hash);
+            match (digest, listed) {
+                (Some(digest), Some(entry)) if digest.to_hex().as_str() != entry.blake3 => {
                     return Err(FileError::DigestMismatch(name));
                 }
                 (Some(_), None) if lists_all_files || name == TOKENIZER_FILE => {
@@ -102,7 +104,10 @@ impl<'a> CoveredFiles<'a> {
                 // Treating a listed file as absent would select a fallback file instead, such as a
                 // different chat template.
                 (None, Some(_)) if lists_all_files => return Err(FileError::Missing(name)),
-                (bytes, _) => files.extend(bytes.map(|&bytes| (name, bytes))),
+                _ => files.extend(bytes.map(|bytes| (name, bytes))),
+            }
+            if name == TOKENIZER_FILE {
+                tokenizer_digest = digest;
             }
         }
         let encoder_file = |name| {
@@ -113,6 +118,7 @@ impl<'a> CoveredFiles<'a> {
         Ok(Self {
             files,
             lists_all_files,
+            tokenizer_digest,
             encoder_files: ENCODER_FILES.into_iter().filter_map(encoder_file).collect(),
         })
     }
@@ -121,6 +127,15 @@ impl<'a> CoveredFiles<'a> {
     /// always covers the tokenizer.
     pub fn cover_generation(&self) -> bool {
         self.lists_all_files
+    }
+
+    /// Returns the digest of the bytes that [`Self::tokenizer`] parses.
+    ///
+    /// # Errors
+    /// Fails if the model has no tokenizer.
+    pub fn tokenizer_digest(&self) -> Result<blake3::Hash, FileError> {
+        self.tokenizer_digest
+            .ok_or(FileError::Missing(TOKENIZER_FILE))
     }
 
     /// Loads the tokenizer.

@@ -2,6 +2,7 @@
 //! packages use this, since they have no model folder.
 
 use super::{CompletionReader, Expected, Mismatch, ProvedSequence, is_hidden};
+use crate::loaded_tokenizer::LoadedTokenizer;
 use crate::reply::messages::{self, Roles};
 use crate::reply::{Abilities, Dialect, Kind, Prompt, RequestRules, read_request};
 use crate::warnings::{WarningCode, Warnings};
@@ -110,10 +111,11 @@ pub fn check_with_files(
     named_ids: &[u32],
     unix_s: u64,
 ) -> Result<Checked, CheckError> {
+    let loaded = LoadedTokenizer::of(files)?;
     let checker = Checker {
         files,
         expected,
-        detokenizer: Detokenizer::new(files.tokenizer()?),
+        detokenizer: &loaded.detokenizer,
         eos_ids: files.eos_ids()?,
         unix_s,
     };
@@ -122,7 +124,7 @@ pub fn check_with_files(
     } else {
         (checker.check_decoder(sequences)?, checker.warnings())
     };
-    let detokenizer = &checker.detokenizer;
+    let detokenizer = checker.detokenizer;
     let token_text = |&id: &u32| (id, detokenizer.pieces(detokenizer.anchor(), &[id]).concat());
     Ok(Checked {
         texts,
@@ -134,7 +136,7 @@ pub fn check_with_files(
 struct Checker<'a> {
     files: &'a CoveredFiles<'a>,
     expected: &'a Expected<ExpectedPrompt>,
-    detokenizer: Detokenizer<Tokenizer>,
+    detokenizer: &'a Detokenizer<Tokenizer>,
     eos_ids: Vec<u32>,
     unix_s: u64,
 }

@@ -103,7 +103,7 @@ impl<'a> Replay<'a> {
         ReplyDecoder::new(&prompt.format, &prompt.ids, &self.request.stops)
             .for_request(&self.request)
             .for_choice(index, sampling)
-            .read(&self.model.tokenizer, ids, &self.model.eos_ids)
+            .read(self.model.tokenizer(), ids, &self.model.eos_ids)
     }
 
     /// Returns the proved answer that reads as the received choice.

@@ -144,7 +144,7 @@ fn find_statement<'a>(
     prompt: &Prompt,
 ) -> Result<&'a Accepted, ResponseError> {
     let encoded = prompt
-        .encode(&model.tokenizer, None, Dialect::Current)
+        .encode(model.tokenizer(), None, Dialect::Current)
         .map_err(unusable_request)?;
     let mut statements = model.verdicts.iter().map(|verdict| verdict.accepted());
     let found = statements.find(|statement| statement.ids == encoded.ids);

@@ -103,7 +103,7 @@ impl Replay<'_> {
     /// Writes a choice, or the part of it that an unfinished stream has delivered.
     pub fn choice(&self, answer: &Answer<'_>) -> Value {
         let request = &self.request;
-        let tokenizer = &self.model.tokenizer;
+        let tokenizer = self.model.tokenizer();
         let Answer {
             index,
             ref completion,

@@ -4,6 +4,7 @@ use super::answer::Answer;
 use super::error::{Mismatch, ResponseError, malformed, unusable_request};
 use super::verdict::Findings;
 use super::{Exchange, MAX_SKEW_SECONDS, VerifiedChoice, VerifiedMessage};
+use crate::loaded_tokenizer::LoadedTokenizer;
 use crate::reply::{Abilities, Dialect, EncodedPrompt, Kind, Request, RequestError, STRICT, Terms};
 use crate::schema::{Constraint, Vocabulary};
 use crate::warnings::{WarningCode, Warnings};
@@ -22,7 +23,7 @@ const OTHER_TIME_S: u64 = ((400 * 24 + 12) * 60 + 1) * 60 + 1;
 /// A model's authenticated files, and the statements of its valid proofs.
 pub(super) struct ProvedModel {
     pub registered: Registered,
-    pub tokenizer: Tokenizer,
+    tokenizer: Arc<LoadedTokenizer>,
     template: Option<Template>,
     pub eos_ids: Vec<u32>,
     pub verdicts: Vec<Verdict>,
@@ -45,7 +46,7 @@ impl ProvedModel {
         };
         Ok(Self {
             registered,
-            tokenizer: files.tokenizer()?,
+            tokenizer: LoadedTokenizer::of(files)?,
             template,
             eos_ids: files.eos_ids()?,
             verdicts,
@@ -54,9 +55,13 @@ impl ProvedModel {
         })
     }
 
+    pub fn tokenizer(&self) -> &Tokenizer {
+        self.tokenizer.detokenizer.tokenizer()
+    }
+
     fn vocabulary(&self) -> Option<&Arc<Vocabulary>> {
         let size = self.registered.descriptor.vocab();
-        let build = || Vocabulary::new(&self.tokenizer, size, &self.eos_ids).ok();
+        let build = || self.tokenizer.vocabulary(size, &self.eos_ids);
         self.vocabulary.get_or_init(build).as_ref()
     }
 
@@ -91,7 +96,7 @@ impl ProvedModel {
         request
             .prompts
             .iter()
-            .map(|(prompt, _)| prompt.encode(&self.tokenizer, template.as_ref(), dialect))
+            .map(|(prompt, _)| prompt.encode(self.tokenizer(), template.as_ref(), dialect))
             .collect::<Result<_, _>>()
             .map_err(unusable_request)
     }
@@ -360,7 +365,7 @@ impl<'a> Replay<'a> {
         if let Some(template) = &self.model.template {
             let template = template.clone().at_time(self.exchange.created);
             for (prompt, _) in &self.request.prompts {
-                warnings.append(&prompt.warnings(&self.model.tokenizer, &template));
+                warnings.append(&prompt.warnings(self.model.tokenizer(), &template));
             }
         }
         warnings.append(&self.request.terms().warnings(options.default_sampling));
