@@ -36,6 +36,20 @@ pub fn check_keys(mut bytes: &[u8]) -> serde_json::Result<()> {
     Ok(())
 }
 
+/// Refuses a request's body that begins with a byte order mark, which the parser would report only as
+/// an unexpected character. JSON forbids sending one, and a receipt covers the body as it was sent.
+///
+/// # Errors
+/// The body has the mark of UTF-8 or of UTF-16.
+pub fn check_unmarked(body: &[u8]) -> serde_json::Result<()> {
+    match body {
+        [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Err(
+            serde_json::Error::custom("it begins with a byte order mark: send UTF-8 without one"),
+        ),
+        _ => Ok(()),
+    }
+}
+
 /// Parses one value whose keys pass [`check_keys`].
 pub(crate) fn parse(bytes: &[u8]) -> serde_json::Result<serde_json::Value> {
     check_keys(bytes)?;
@@ -44,6 +58,7 @@ pub(crate) fn parse(bytes: &[u8]) -> serde_json::Result<serde_json::Value> {
 
 /// Like [`parse`], for a request as its client sent it.
 pub(crate) fn parse_request(bytes: &[u8]) -> serde_json::Result<serde_json::Value> {
+    check_unmarked(bytes)?;
     parse(&repair_surrogates(bytes))
 }
 

@@ -118,6 +118,7 @@ impl Fields {
                 format!("the body is not a JSON object: {error}"),
             )
         };
+        crate::json::check_unmarked(body).map_err(|error| invalid(error.to_string()))?;
         let repaired = crate::json::repair_surrogates(body);
         let has_lone_surrogate = *repaired != *body;
         let body = &*repaired;

@@ -259,6 +259,33 @@ const PARAMETERS: &[Parameter] = &[
     refused("token_choices", List, &["[]"], NO_CHOICES),
 ];
 
+/// The fields of the three APIs that change an answer, but that [`PARAMETERS`] leaves to their readers.
+const FIELDS_WITH_EFFECT: [&str; 9] = [
+    "instructions",
+    "previous_response_id",
+    "seed_key",
+    "seed_nonce",
+    "stop",
+    "stop_sequences",
+    "structural_tag",
+    "system",
+    "thinking",
+];
+
+/// Returns whether a reader that drops this field of a request could get another answer than the
+/// server.
+#[must_use]
+pub fn changes_answer(name: &str, value: &Value) -> bool {
+    let Some(parameter) = Parameter::named(name) else {
+        let is_empty = value.is_null() || value == "" || *value == Value::Array(Vec::new());
+        return FIELDS_WITH_EFFECT.contains(&name) && !is_empty;
+    };
+    // Data sets have texts under such names as `text` and `reasoning`, which no server would obey.
+    let is_data = matches!(parameter.schema, Object) && !value.is_object();
+    let is_harmless = matches!(parameter.fallback, Fallback::Drop) || name == "stream";
+    !(value.is_null() || is_data || is_harmless || parameter.is_neutral(value))
+}
+
 impl Parameter {
     /// Finds a parameter by its name.
     pub fn named(name: &str) -> Option<&'static Self> {

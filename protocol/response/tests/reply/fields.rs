@@ -158,4 +158,8 @@ fn errors_identify_mistyped_fields_missing_fields_and_invalid_json() {
             "{body:?}"
         );
     }
+    for body in [&b"\xef\xbb\xbf{}"[..], b"\xff\xfe{\0}\0", b"\xfe\xff\0{\0}"] {
+        let message = Fields::read(body).err().unwrap().to_string();
+        assert!(message.contains("byte order mark"), "{message}");
+    }
 }
