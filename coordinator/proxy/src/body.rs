@@ -1,6 +1,7 @@
 //! Edits a JSON object without parsing the members that stay. Their numbers and the order of their
 //! keys reach the prompt and the masks, and would change if they were written anew.
 
+use obelysk_response::json::check_unmarked;
 use obelysk_response::reply::RequestError;
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
@@ -11,7 +12,8 @@ pub struct RawObject(BTreeMap<String, Box<RawValue>>);
 
 impl RawObject {
     pub fn parse(json: &[u8]) -> Result<Self, RequestError> {
-        serde_json::from_slice(json).map(Self).map_err(|error| {
+        let parsed = check_unmarked(json).and_then(|()| serde_json::from_slice(json));
+        parsed.map(Self).map_err(|error| {
             let text = format!("the body is not a JSON object: {error}");
             RequestError::invalid_field("invalid_json", "body", text)
         })
