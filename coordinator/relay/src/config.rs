@@ -101,7 +101,7 @@ impl RelayConfig {
             field: "enrolment_secret_file",
             cause: format!("({}) {cause}", path.display()),
         };
-        let text = std::fs::read_to_string(path)
+        let text = obelysk_files::read_text(path)
             .map_err(|error| invalid(format!("cannot be read: {error}")))?;
         match text.trim() {
             secret if secret.len() >= MIN_SECRET_BYTES => Ok(Some(secret.to_owned())),

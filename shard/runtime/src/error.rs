@@ -99,8 +99,12 @@ pub enum Error {
     /// The credential file does not exist.
     #[error("the client credential file {} does not exist", .0.display())]
     CredentialMissing(PathBuf),
-    /// The credential file is not text.
-    #[error("{} is damaged", .0.display())]
+    /// The credential file cannot be parsed.
+    #[error(
+        "{} is not a credential: it is empty, was edited, or is from a newer release; copy it again, or \
+         create another with `obelysk cluster client create`",
+        .0.display()
+    )]
     CredentialDamaged(PathBuf),
     /// The credential file was issued by another cluster.
     #[error("{} is for another cluster than the one at this address; ask that cluster's administrator for a credential", .0.display())]

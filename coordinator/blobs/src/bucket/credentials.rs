@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use obelysk_net::identity::read_private;
+use obelysk_net::identity::read_private_text;
 use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
 use serde::Deserialize;
@@ -189,12 +189,12 @@ pub(super) fn fits_in_headers(key: &AwsCredential) -> bool {
 
 /// Reads a key file. The error continues a sentence that begins with the setting's name.
 fn read_key(path: &Path) -> Result<Arc<AwsCredential>, String> {
-    let bytes = read_private(path, MAX_FILE_BYTES)
+    let text = read_private_text(path, MAX_FILE_BYTES)
         .map_err(|e| format!("cannot be used: {e}"))?
         .ok_or_else(|| format!("points to a file that does not exist: {}", path.display()))?;
     // The parser's own error is dropped because it may quote a line that contains the secret key.
-    let text = std::str::from_utf8(&bytes).ok();
-    text.and_then(|text| toml::from_str(text).ok())
+    toml::from_str(&text)
+        .ok()
         .and_then(KeyFields::into_key)
         .ok_or_else(|| {
             format!(

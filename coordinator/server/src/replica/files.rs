@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use obelysk_coordinator_raft::member::Member;
 use obelysk_net::identity::{
     Credential, Id, IdentityError, MAX_CREDENTIAL_BYTES, NodeKey, private_folder, read_private,
-    write_private,
+    read_private_text, write_private,
 };
 
 use super::ReplicaError;
@@ -109,7 +109,7 @@ pub(super) fn retire_standalone_log(state_dir: &Path) -> Result<(), ReplicaError
 
 pub(crate) fn load_credential(state_dir: &Path) -> Result<Option<Credential>, ReplicaError> {
     let path = state_dir.join(CREDENTIAL_FILE);
-    let Some(bytes) = read_private(&path, MAX_CREDENTIAL_BYTES)? else {
+    let Some(text) = read_private_text(&path, MAX_CREDENTIAL_BYTES)? else {
         return Ok(None);
     };
     let file_error = |cause: String| IdentityError::File {
@@ -118,10 +118,8 @@ pub(crate) fn load_credential(state_dir: &Path) -> Result<Option<Credential>, Re
     };
     let damaged = "is damaged; restore it, or remove this coordinator from the cluster and join \
                    again with an empty folder";
-    let text = std::str::from_utf8(&bytes).map_err(|_| file_error(damaged.to_owned()))?;
-    Ok(Some(
-        Credential::from_text(text).map_err(|e| file_error(format!("cannot be used: {e}")))?,
-    ))
+    let credential = Credential::from_text(&text).map_err(|_| file_error(damaged.to_owned()))?;
+    Ok(Some(credential))
 }
 
 pub(super) fn save_credential(

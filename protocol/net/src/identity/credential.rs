@@ -8,7 +8,7 @@ use data_encoding::HEXLOWER_PERMISSIVE;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::{ClusterId, Id, IdentityError, NodeKey, NodeKeyId, Token, read_private, unix_now};
+use super::{ClusterId, Id, IdentityError, NodeKey, NodeKeyId, Token, read_private_text, unix_now};
 use crate::address::CoordinatorAddress;
 use crate::transport::{ClientIdentity, Fingerprint};
 
@@ -125,7 +125,9 @@ impl Credential {
     /// key, or lacks valid addresses.
     pub fn from_text(text: &str) -> Result<Self, IdentityError> {
         let invalid = |field_name: &str| {
-            IdentityError::Key(format!("the identity file has no usable {field_name}"))
+            IdentityError::Key(format!(
+                "the identity file was edited or damaged, and has no usable {field_name}"
+            ))
         };
         // The parser's own message would quote the file, and the file holds a key.
         let file: CredentialFile = toml::from_str(text).map_err(|_| invalid("format"))?;
@@ -164,8 +166,8 @@ impl Credential {
     #[doc(hidden)]
     #[must_use]
     pub fn reread(file: &Path, pin: Fingerprint) -> Option<Self> {
-        let bytes = read_private(file, MAX_CREDENTIAL_BYTES).ok()??;
-        let credential = Self::from_text(std::str::from_utf8(&bytes).ok()?).ok()?;
+        let text = read_private_text(file, MAX_CREDENTIAL_BYTES).ok()??;
+        let credential = Self::from_text(&text).ok()?;
         (credential.pin == pin).then_some(credential)
     }
 

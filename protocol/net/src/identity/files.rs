@@ -1,6 +1,7 @@
 //! Reads and writes secret files. They have mode 0600 from creation, are replaced atomically, and
 //! are synced to disk before a write returns.
 
+use obelysk_files::decode_text;
 use std::fs::{DirBuilder, File, Metadata, OpenOptions};
 use std::io::{ErrorKind, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
@@ -69,6 +70,21 @@ pub fn ignores_modes(folder: &Path) -> bool {
 
 fn is_open_to_others(metadata: &Metadata) -> bool {
     metadata.permissions().mode() & 0o077 != 0
+}
+
+/// Like [`read_private`], for a text file in any encoding that [`decode_text`] reads.
+///
+/// # Errors
+/// As [`read_private`], or the file is not text.
+pub fn read_private_text(
+    path: &Path,
+    limit: u64,
+) -> Result<Option<Zeroizing<String>>, IdentityError> {
+    let Some(bytes) = read_private(path, limit)? else {
+        return Ok(None);
+    };
+    let text = decode_text(&bytes).map_err(|error| file_error(path, error))?;
+    Ok(Some(Zeroizing::new(text.into_owned())))
 }
 
 /// Reads a secret file of at most `limit` bytes. Returns `None` if it does not exist.

@@ -46,7 +46,9 @@ impl NodeKey {
     pub fn generate() -> Result<Self, IdentityError> {
         KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
             .map(Self::new)
-            .map_err(|e| IdentityError::Key(e.to_string()))
+            .map_err(|e| {
+                IdentityError::Key(format!("the system's random number generator failed ({e})"))
+            })
     }
 
     /// Derives the key of the node with this name from its join token, so that the node can get the same

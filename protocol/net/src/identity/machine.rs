@@ -30,8 +30,9 @@ impl MachineSecret {
             return Ok(secret);
         }
         let mut secret = Self(Zeroizing::default());
-        (SystemRandom::new().fill(secret.0.as_mut_slice()))
-            .map_err(|_| IdentityError::Key("no random numbers".to_owned()))?;
+        (SystemRandom::new().fill(secret.0.as_mut_slice())).map_err(|_| {
+            IdentityError::Key("the system's random number generator failed".to_owned())
+        })?;
         if let Some(path) = &path {
             write_private(path, secret.to_hex().as_bytes())?;
         }

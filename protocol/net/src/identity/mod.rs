@@ -19,7 +19,9 @@ mod token;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 pub use credential::{Credential, MAX_CREDENTIAL_BYTES};
-pub use files::{FolderLock, ignores_modes, private_folder, read_private, write_private};
+pub use files::{
+    FolderLock, ignores_modes, private_folder, read_private, read_private_text, write_private,
+};
 pub use id::{ClusterId, Id, NodeKeyId, TokenId};
 #[doc(hidden)]
 pub use join::PassedCheck;
@@ -77,10 +79,7 @@ pub enum IdentityError {
         path: String,
     },
     /// A key could not be generated or used.
-    #[error(
-        "this machine's key: {0}; check the system's random number generator, or remove the \
-         identity and join again with a new token"
-    )]
+    #[error("this machine's key: {0}; remove the identity and join again with a new token")]
     Key(String),
     /// The token cannot be used.
     #[error(transparent)]

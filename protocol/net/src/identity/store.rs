@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::{
     Credential, FolderLock, IdentityError, MAX_CREDENTIAL_BYTES, NodeKey, Token, merge_addresses,
-    read_private, write_private,
+    read_private_text, write_private,
 };
 
 const IDENTITY_FILE: &str = "identity.toml";
@@ -37,16 +37,14 @@ impl IdentityStore {
             return Ok(None);
         };
         let path = lock.folder().join(IDENTITY_FILE);
-        let Some(bytes) = read_private(&path, MAX_CREDENTIAL_BYTES)? else {
+        let Some(text) = read_private_text(&path, MAX_CREDENTIAL_BYTES)? else {
             return Ok(None);
         };
         let file_error = |cause: String| IdentityError::File {
             path: path.display().to_string(),
             cause,
         };
-        let text = std::str::from_utf8(&bytes)
-            .map_err(|_| file_error("is damaged; remove it and join again with a token".into()))?;
-        Credential::from_text(text)
+        Credential::from_text(&text)
             .map(Some)
             .map_err(|e| file_error(format!("cannot be used: {e}")))
     }

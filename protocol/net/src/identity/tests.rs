@@ -32,13 +32,14 @@ fn comparable_fields(token: &Token) -> impl PartialEq + std::fmt::Debug + use<> 
 }
 
 #[test]
-fn token_parsing_ignores_case_and_surrounding_whitespace() {
+fn token_parsing_ignores_case_whitespace_and_the_printed_command() {
     let token = token();
     let line = token.to_line();
     for text in [
         line.to_string(),
         line.to_ascii_uppercase(),
         format!(" \t{}\r\n", *line),
+        format!("obelysk node join {}\n", *line),
     ] {
         assert_eq!(
             comparable_fields(&text.parse().expect("reads")),

@@ -204,6 +204,8 @@ impl FromStr for Token {
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let text = text.trim();
+        // `cluster token create` prints this command, and people save its whole output.
+        let text = text.strip_prefix("obelysk node join ").unwrap_or(text);
         if text.len() > MAX_TOKEN_BYTES {
             return Err(TokenError::NotAToken);
         }

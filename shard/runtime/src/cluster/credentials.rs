@@ -5,7 +5,7 @@ use super::renewal::renew_if_due;
 use crate::error::Error;
 use crate::models::home::HomeFolder;
 use obelysk_net::CoordinatorAddress;
-use obelysk_net::identity::{Credential, MAX_CREDENTIAL_BYTES, read_private};
+use obelysk_net::identity::{Credential, MAX_CREDENTIAL_BYTES, read_private_text};
 use obelysk_net::transport::ClientIdentity;
 use std::path::{Path, PathBuf};
 
@@ -29,12 +29,13 @@ pub fn admin_credential(home: &HomeFolder, file: Option<&Path>) -> Result<Creden
 
 /// Reads an admin or client credential file. Returns `None` if the file does not exist.
 pub fn read_credential(path: &Path) -> Result<Option<Credential>, Error> {
-    let Some(bytes) = read_private(path, MAX_CREDENTIAL_BYTES)? else {
+    let Some(text) = read_private_text(path, MAX_CREDENTIAL_BYTES)? else {
         return Ok(None);
     };
-    let text =
-        std::str::from_utf8(&bytes).map_err(|_| Error::CredentialDamaged(path.to_owned()))?;
-    Ok(Some(Credential::from_text(text)?))
+    let credential = Credential::from_text(&text);
+    Ok(Some(
+        credential.map_err(|_| Error::CredentialDamaged(path.to_owned()))?,
+    ))
 }
 
 /// The identity to submit jobs with, and the coordinators to submit them to.

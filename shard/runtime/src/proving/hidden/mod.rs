@@ -159,7 +159,7 @@ fn write_key(secret: &Key, path: &Path) -> io::Result<()> {
 }
 
 fn read_key(path: &Path) -> Result<Key, HiddenError> {
-    let text = std::fs::read_to_string(path).map_err(|source| HiddenError::File {
+    let text = obelysk_files::read_text(path).map_err(|source| HiddenError::File {
         path: path.to_owned(),
         source,
     })?;
