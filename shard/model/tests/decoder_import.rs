@@ -165,6 +165,7 @@ fn unsupported_settings_are_rejected_with_their_value() {
         ),
         (Llama, "head_dim", json!(15), "head_dim 15"),
         (Llama, "hidden_size", json!(1e30), "hidden_size 1e+30"),
+        (Llama, "hidden_size", json!("32"), "hidden_size \"32\""),
         (
             Llama,
             "num_hidden_layers",

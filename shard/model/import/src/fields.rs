@@ -345,10 +345,17 @@ impl Fields {
         value: &Value,
         supported: &'static str,
     ) -> ImportError {
-        // Show strings without their JSON quotes, because the message adds its own.
-        let mut text = value
-            .as_str()
-            .map_or_else(|| value.to_string(), str::to_owned);
+        // Show strings without their JSON quotes, because the message adds its own, unless those are
+        // the fault.
+        let is_quoted_value =
+            |text: &str| matches!(text.parse(), Ok(Value::Number(_) | Value::Bool(_)));
+        let (mut text, supported) = match value.as_str() {
+            Some(text) if is_quoted_value(text) => {
+                (value.to_string(), "it without quotation marks")
+            }
+            Some(text) => (text.to_owned(), supported),
+            None => (value.to_string(), supported),
+        };
         if let Some((end, _)) = text.char_indices().nth(MAX_QUOTED_CHARS) {
             text.truncate(end);
             text.push('…');

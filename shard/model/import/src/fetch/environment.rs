@@ -56,7 +56,7 @@ impl HubEnvironment {
         let token_from_file = || {
             file.and_then(|file| {
                 Some((
-                    clean(&std::fs::read_to_string(&file).ok()?)?,
+                    clean(&obelysk_files::read_text(&file).ok()?)?,
                     file.display().to_string(),
                 ))
             })
