@@ -37,10 +37,10 @@ pub struct Upstream {
 
 fn read_key(args: &ProxyArgs) -> Result<Option<String>, StartError> {
     let key = match &args.key_file {
-        Some(path) => Some(std::fs::read_to_string(path).map_err(StartError::file(path))?),
+        Some(path) => Some(obelysk_files::read_text(path).map_err(StartError::file(path))?),
         None => std::env::var(KEY_VARIABLE).ok().filter(|it| !it.is_empty()),
     };
-    let key = key.map(|key| key.trim_start_matches('\u{feff}').trim().to_owned());
+    let key = key.map(|key| key.trim().to_owned());
     let is_valid = |key: &str| !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_graphic());
     if key.as_deref().is_none_or(is_valid) {
         return Ok(key);
