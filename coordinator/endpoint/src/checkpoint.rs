@@ -87,9 +87,8 @@ impl LogKey {
     /// [`CheckpointError`] if the text is malformed, belongs to another log, or has an invalid
     /// signature.
     pub fn read(&self, text: &str) -> Result<Checkpoint, CheckpointError> {
-        // Mail clients and editors may add a byte order mark or carriage returns. A valid note
-        // contains neither.
-        let text = text.trim_start_matches('\u{feff}').replace('\r', "");
+        // Mail clients and editors may add carriage returns. A valid note contains none.
+        let text = text.replace('\r', "");
         let (body, unix_s) = self.verify_note(&text)?;
         let mut lines = body.lines();
         let mut next_line = || lines.next().ok_or(CheckpointError::Format);
@@ -254,10 +253,7 @@ mod tests {
             unix_s: Some(1_700_000_000),
         };
         assert_eq!(key.read(&text), Ok(signed));
-        assert_eq!(
-            key.read(&format!("\u{feff}{}", text.replace('\n', "\r\n"))),
-            Ok(signed)
-        );
+        assert_eq!(key.read(&text.replace('\n', "\r\n")), Ok(signed));
         // Third parties may cosign, and the timestamped signature may be omitted.
         assert_eq!(
             key.read(&(text.clone() + "\u{2014} witness.example AAAAAAAA\n")),

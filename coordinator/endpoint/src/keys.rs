@@ -212,8 +212,9 @@ impl KeyFile {
             path: self.path.clone(),
             reason,
         };
+        let text = obelysk_files::decode_text(bytes).map_err(|error| invalid(error.to_string()))?;
         let content: KeyFileContent =
-            toml::from_slice(bytes).map_err(|error| invalid(error.message().to_owned()))?;
+            toml::from_str(&text).map_err(|error| invalid(error.message().to_owned()))?;
         if content.format == FORMAT {
             Ok(content)
         } else {

@@ -86,8 +86,8 @@ fn describe_gaps(tolerance: Tolerance, least: Option<Tolerance>) -> String {
 #[non_exhaustive]
 pub enum RequestsError {
     /// The file has another encoding.
-    #[error("it is not UTF-8: save it in that encoding")]
-    NotUtf8,
+    #[error(transparent)]
+    NotText(#[from] obelysk_files::TextError),
     /// The file is not JSON.
     #[error("it is not JSON: {0}")]
     NotJson(serde_json::Error),

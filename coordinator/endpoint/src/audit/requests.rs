@@ -166,15 +166,13 @@ impl ClientRequests {
     /// how many of them fix a seed.
     ///
     /// # Errors
-    /// The file is not UTF-8 or not JSON, a request with a seed is one that the server would
+    /// The file is not text or not JSON, a request with a seed is one that the server would
     /// refuse, or two answers have one entry number.
     pub fn add(&mut self, bytes: &[u8]) -> Result<usize, RequestsError> {
-        let text = std::str::from_utf8(bytes).map_err(|_| RequestsError::NotUtf8)?;
+        let text = obelysk_files::decode_text(bytes)?;
         let count_before = self.requests.len();
         let mut number = 0;
-        for value in
-            serde_json::Deserializer::from_str(text.trim_start_matches('\u{feff}')).into_iter()
-        {
+        for value in serde_json::Deserializer::from_str(&text).into_iter() {
             let value: &RawValue = value.map_err(RequestsError::NotJson)?;
             // Each request is read from its text, because doubles can drift when they are parsed.
             for text in serde_json::from_str(value.get()).unwrap_or_else(|_| vec![value]) {

@@ -264,7 +264,7 @@ pub fn read_verified(
 }
 
 fn read_optional(path: &Path) -> Result<Option<String>, LogError> {
-    match std::fs::read_to_string(path) {
+    match obelysk_files::read_text(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(source) => Err(LogError::File {

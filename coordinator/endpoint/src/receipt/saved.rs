@@ -13,6 +13,9 @@ pub enum ReceiptsError {
     /// The file has another format.
     #[error("each line must be a JSON object with `request` and `response`: {0}")]
     Format(#[from] serde_json::Error),
+    /// The file has another encoding.
+    #[error(transparent)]
+    NotText(#[from] obelysk_files::TextError),
     /// The file is empty.
     #[error("it has no responses")]
     Empty,
@@ -68,7 +71,8 @@ impl ClientReceipts {
     /// # Errors
     /// The file is empty or malformed, or a response has no valid receipt under `key`.
     pub fn add(&mut self, bytes: &[u8], key: &LogKey) -> Result<(), ReceiptsError> {
-        let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+        let text = obelysk_files::decode_text(bytes)?;
+        let bytes = text.as_bytes();
         if bytes.trim_ascii().is_empty() {
             return Err(ReceiptsError::Empty);
         }

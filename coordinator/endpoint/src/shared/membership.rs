@@ -11,7 +11,7 @@ use crate::keys::KeyFile;
 use crate::log::{self, DataKey, Line, Log, LogFiles, META_FILE, SHARED_FILE, SIGNING_KEY_FILE};
 use crate::proofs::delete_local_files;
 use crate::seed::{SEED_KEY_FILE, SeedSigner};
-use obelysk_net::identity::{FolderLock, Id, private_folder, read_private, write_private};
+use obelysk_net::identity::{FolderLock, Id, private_folder, read_private_text, write_private};
 use obelysk_protocol::transcript::Digest;
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
@@ -47,15 +47,13 @@ impl Location {
 
     fn read_secret(&self) -> Result<[u8; 32], SharedError> {
         let path = self.key_file.display();
-        let Some(bytes) = read_private(&self.key_file, MAX_FILE_BYTES)? else {
+        let Some(text) = read_private_text(&self.key_file, MAX_FILE_BYTES)? else {
             return Err(SharedError::Mismatch(format!(
                 "there is no file {path}: copy the key from another server, or for the first one run \
                  `(umask 077; openssl rand -hex 32 > {path})`"
             )));
         };
-        // Editors add a byte order mark and line ends, and some shells write UTF-16.
-        let text = bytes.iter().filter(|byte| byte.is_ascii_graphic());
-        let text: String = text.map(|it| char::from(it.to_ascii_lowercase())).collect();
+        let text = String::from_iter(text.split_whitespace()).to_ascii_lowercase();
         parse_hex(&text).filter(|it| *it != [0; 32]).ok_or_else(|| {
             SharedError::Mismatch(format!(
                 "{path} must have 64 random hexadecimal digits, as from `openssl rand -hex 32`"
