@@ -5,7 +5,8 @@
 //! skipped, and ambiguous numbers are rejected.
 
 use crate::PoolError;
-use crate::text::{decode, sanitise};
+use crate::text::sanitise;
+use obelysk_files::{TextError, decode_text};
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -44,6 +45,8 @@ pub struct Line {
 enum ParseError {
     #[error("it is a workbook: save the sheet as CSV")]
     Workbook,
+    #[error(transparent)]
+    NotText(#[from] TextError),
     #[error("it has no payments")]
     Empty,
     #[error("it has more than {MAX_PAYMENTS} payments: split it")]
@@ -91,7 +94,9 @@ fn parse(bytes: &[u8]) -> Result<Vec<Line>, ParseError> {
     if bytes.starts_with(b"PK\x03\x04") || bytes.starts_with(b"\xd0\xcf\x11\xe0") {
         return Err(ParseError::Workbook);
     }
-    let text = decode(bytes).replace("\r\n", "\n").replace('\r', "\n");
+    let text = decode_text(bytes)?
+        .replace("\r\n", "\n")
+        .replace('\r', "\n");
     let start: String = text
         .chars()
         .filter(|c| !c.is_whitespace())

@@ -190,10 +190,10 @@ impl Account {
         permission_check: PermissionCheck,
     ) -> Result<LoadedAccount, ChainError> {
         let name = path.display().to_string();
-        let bytes = read_text(path, permission_check)?;
+        let text = read_text(path, permission_check)?;
         // serde's error messages may quote the offending value, which could be the key, so they are
         // not passed on.
-        let file: AccountFile = match serde_json::from_slice(&bytes) {
+        let file: AccountFile = match serde_json::from_str(&text) {
             Ok(file) => file,
             Err(e) => {
                 let position = format!("line {} column {}", e.line(), e.column());
@@ -201,7 +201,7 @@ impl Account {
                                        \"private_key\" or \"keystore\", or an sncast or starkli \
                                        account file";
                 let selected_account = third_party::select_account(
-                    &bytes,
+                    text.as_bytes(),
                     source.network.as_deref(),
                     source.name.as_deref(),
                 );
@@ -340,12 +340,10 @@ fn open_keystore(
     source: &Source,
     permission_check: PermissionCheck,
 ) -> Result<LoadedAccount, ChainError> {
-    let bytes = read_text(path, permission_check)?;
+    let bytes = Zeroizing::new(read_text(path, permission_check)?.as_bytes().to_vec());
     let password = match &source.password_file {
         Some(file) => {
-            let bytes = read_text(file, PermissionCheck::Enforce)?;
-            let text = std::str::from_utf8(&bytes)
-                .map_err(|_| account_error(&file.display().to_string(), "it is not valid text"))?;
+            let text = read_text(file, PermissionCheck::Enforce)?;
             Zeroizing::new(text.trim_end_matches(['\r', '\n']).to_owned())
         }
         None => variable(PASSWORD)
@@ -370,27 +368,15 @@ pub fn read_secret(path: &Path) -> Result<Zeroizing<Vec<u8>>, ChainError> {
     read_private(path, PermissionCheck::Enforce)
 }
 
-/// Reads a secret file and converts it to UTF-8 without a byte-order mark. Windows editors and
-/// shells may write a byte-order mark or UTF-16.
+/// Like [`read_secret`], for a text file.
 fn read_text(
     path: &Path,
     permission_check: PermissionCheck,
-) -> Result<Zeroizing<Vec<u8>>, ChainError> {
+) -> Result<Zeroizing<String>, ChainError> {
     let bytes = read_private(path, permission_check)?;
-    let (utf16_bytes, to_unit): (_, fn([u8; 2]) -> u16) = match &bytes[..] {
-        [0xff, 0xfe, utf16_bytes @ ..] => (utf16_bytes, u16::from_le_bytes),
-        [0xfe, 0xff, utf16_bytes @ ..] => (utf16_bytes, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, text @ ..] => return Ok(Zeroizing::new(text.to_vec())),
-        _ => return Ok(bytes),
-    };
-    // Allocate the full capacity up front, because a reallocation would leave copies of the secret
-    // in memory.
-    let mut text = String::with_capacity(2 * utf16_bytes.len());
-    let units = utf16_bytes.as_chunks().0.iter().copied().map(to_unit);
-    text.extend(
-        char::decode_utf16(units).map(|decoded| decoded.unwrap_or(char::REPLACEMENT_CHARACTER)),
-    );
-    Ok(Zeroizing::new(text.into_bytes()))
+    let text = obelysk_files::decode_text(&bytes)
+        .map_err(|error| account_error(&path.display().to_string(), error.to_string()))?;
+    Ok(Zeroizing::new(text.into_owned()))
 }
 
 /// Reads a file that should be readable only by its owner.

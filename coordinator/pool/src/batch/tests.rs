@@ -56,18 +56,17 @@ fn every_file_format_gives_the_same_payments() {
             Ok(expected.clone()),
             "{text}"
         );
+        let marked = format!("\u{feff}{}", text.trim_start_matches('\u{feff}'));
         for unit in [u16::to_le_bytes, u16::to_be_bytes] {
             assert_eq!(
-                parse_payments(&text.encode_utf16().flat_map(unit).collect::<Vec<_>>()),
+                parse_payments(&marked.encode_utf16().flat_map(unit).collect::<Vec<_>>()),
                 Ok(expected.clone()),
                 "{text}"
             );
         }
     }
-    assert_eq!(
-        parse_payments(&[b"Geh\xe4lter\n", PLAIN_CSV.as_bytes()].concat()),
-        Ok(expected)
-    );
+    let latin_1 = parse_payments(&[PLAIN_CSV.as_bytes(), b"# Geh\xe4lter\n"].concat());
+    assert!(latin_1.unwrap_err().starts_with("line 5 is neither UTF-8"));
     let exact = parse_payments(br#"{"amount": 0.100000000000000001}"#).unwrap();
     assert_eq!(exact[0][2], "0.100000000000000001");
     assert_eq!(

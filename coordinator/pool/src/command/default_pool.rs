@@ -2,7 +2,7 @@
 //! that `pool deploy` last recorded for the network.
 
 use super::POOL;
-use crate::{PoolError, text};
+use crate::PoolError;
 use obelysk_files::Access;
 use obelysk_starknet::Felt;
 use obelysk_starknet::chain::Network;
@@ -89,7 +89,9 @@ fn read_record(path: &Path) -> Result<Option<Felt>, PoolError> {
         Err(error) => return Err(unusable(format!("cannot be read ({error})"))),
         Ok(_) => {}
     }
-    serde_json::from_str::<Record>(&text::decode(&bytes))
+    let text = obelysk_files::decode_text(&bytes)
+        .map_err(|error| unusable(format!("cannot be read ({error})")))?;
+    serde_json::from_str::<Record>(&text)
         .ok()
         .filter(|record| record.format == FORMAT)
         .and_then(|record| felt(&record.pool).ok())
