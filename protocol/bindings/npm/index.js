@@ -4,6 +4,8 @@
 const LENGTH_BYTES = 4;
 // Enough for the circuits of 30 layers and a few short texts. WebAssembly's memory never shrinks.
 const MAX_CACHE_BYTES = 64 << 20;
+/** Enough for the tokenizers that an instance retains. A larger one has had a large proof, and is dropped to return its memory. */
+const MAX_RETAINED_BYTES = 1 << 30;
 
 /** The verifier rejected the proof. The message gives the reason. */
 export class Rejected extends Error {
@@ -731,7 +733,19 @@ function readOptions(given) {
 const isBias = (value) => isPlainObject(value) && Object.entries(value).every(([id, bias]) => /^(0|[1-9]\d*)$/.test(id) && typeof bias === "number");
 
 const proofLibrary = (module) => Library.of(module ?? loadModule(new URL("./obelysk_verify.wasm", import.meta.url)));
-const textLibrary = (module) => Library.of(module ?? loadModule(new URL("./obelysk_text.wasm", import.meta.url)));
+
+const textLibraries = new WeakMap();
+
+/** All callers share one instance of a module, because it retains the tokenizers that it has loaded. */
+async function textLibrary(module) {
+  const compiled = await (module ?? loadModule(new URL("./obelysk_text.wasm", import.meta.url)));
+  if (!textLibraries.has(compiled)) {
+    const library = await Library.of(compiled);
+    // Another call may have finished meanwhile.
+    if (!textLibraries.has(compiled)) textLibraries.set(compiled, library);
+  }
+  return textLibraries.get(compiled);
+}
 
 /** One WebAssembly module and its instance. */
 class Library {
@@ -763,16 +777,21 @@ class Library {
     }, inputs);
   }
 
+  #dropInstance() {
+    this.#instance = undefined;
+    this.#cache = undefined;
+  }
+
   #run(selectFunction, inputs) {
     this.#instance ??= new WebAssembly.Instance(this.#compiled);
     let result;
     try {
       const { exports } = this.#instance;
       result = call(exports, selectFunction(exports), inputs);
+      if (exports.memory.buffer.byteLength > MAX_RETAINED_BYTES) this.#dropInstance();
     } catch (cause) {
       // A trap may leave the instance's memory inconsistent, so the next call creates a new instance.
-      this.#instance = undefined;
-      this.#cache = undefined;
+      this.#dropInstance();
       throw new Error(`the verifier crashed, so nothing is proved: ${cause.message}`, { cause });
     }
     if (result.reason !== undefined) throw Object.assign(new Rejected(result.reason), { inexact: result.inexact === true, warningCodes: result.warning_codes ?? [] });

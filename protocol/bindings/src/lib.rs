@@ -1,7 +1,8 @@
 //! The verifier's C ABI for other languages: functions that take and return bytes, built both as a
 //! WebAssembly module and as a shared library.
 //!
-//! This crate has no verification logic of its own and no global state. Each response
+//! This crate has no verification logic of its own. The only state between calls is the cache of
+//! tokenizers in `obelysk-response`, and a `VerifierCache` that the caller owns. Each response
 //! is JSON, prefixed with its length as a little-endian `u32`, and the caller must release it with
 //! [`obelysk_free`]. A panic is returned as a response too, except in WebAssembly, where it cannot
 //! be caught and traps.

@@ -32,27 +32,31 @@ class Model:
     added: tuple[bytes, ...] = (b"<think>",)
     """The other tokens that the tokenizer finds in a text."""
     positions: int = 128
+    merged: tuple[bytes, ...] = ()
+    """Further tokens, each of which is a merge of an earlier token and one byte."""
 
     @property
     def tokens(self) -> list[bytes]:
         """The vocabulary."""
         scripted = (token for script in self.scripts for token in script)
-        return list(dict.fromkeys([*(bytes([byte]) for byte in range(256)), *self.special, *scripted]))
+        return list(dict.fromkeys([*(bytes([byte]) for byte in range(256)), *self.special, *scripted, *self.merged]))
 
 
-def tokenizer(tokens: list[bytes], special: tuple[bytes, ...], other: tuple[bytes, ...]) -> dict[str, object]:
-    """Return a byte-level tokenizer without merges."""
+def tokenizer(model: Model) -> dict[str, object]:
+    """Return a byte-level tokenizer."""
+    tokens, special = model.tokens, model.special
     visible = [*range(33, 127), *range(161, 173), *range(174, 256)]
     letters = {byte: chr(256 + index) for index, byte in enumerate(byte for byte in range(256) if byte not in visible)}
     vocabulary = {token.decode("latin-1").translate(letters): index for index, token in enumerate(tokens)}
     flags = dict.fromkeys(("normalized", "single_word", "lstrip", "rstrip"), False)
     added = [
         {"id": tokens.index(token), "content": token.decode(), "special": token in special, **flags}
-        for token in (*special, *other)
+        for token in (*special, *model.added)
     ]
     byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": True}
-    model = {"type": "BPE", "vocab": vocabulary, "merges": []}
-    return {"version": "1.0", "added_tokens": added, "pre_tokenizer": byte_level, "decoder": byte_level, "model": model}
+    spellings = (token.decode("latin-1").translate(letters) for token in model.merged)
+    pairs = {"type": "BPE", "vocab": vocabulary, "merges": [f"{spelling[:-1]} {spelling[-1]}" for spelling in spellings]}
+    return {"version": "1.0", "added_tokens": added, "pre_tokenizer": byte_level, "decoder": byte_level, "model": pairs}
 
 
 def weights(tokens: list[bytes], scripts: tuple[tuple[bytes, ...], ...]) -> bytes:
@@ -101,6 +105,6 @@ def write(folder: Path, model: Model) -> None:
     }
     folder.mkdir(parents=True)
     (folder / "model.safetensors").write_bytes(weights(tokens, model.scripts))
-    files = {"tokenizer": tokenizer(tokens, model.special, model.added), "tokenizer_config": {"chat_template": model.template}}
+    files = {"tokenizer": tokenizer(model), "tokenizer_config": {"chat_template": model.template}}
     for name, content in {"config": config, **files}.items():
         (folder / f"{name}.json").write_text(json.dumps(content))

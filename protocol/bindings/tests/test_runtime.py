@@ -20,6 +20,11 @@ TINY_MODULE = """(module
     (memory (export "memory") 1)
     (data (i32.const 8) "\\01\\00\\00\\00{digit}")
     (func (export "digit") (result i32) i32.const 8)
+    (func (export "obelysk_free") (param i32 i32))
+    (func (export "increase") (result i32)
+        (i32.store8 (i32.const 12) (i32.add (i32.load8_u (i32.const 12)) (i32.const 1)))
+        i32.const 8)
+    (func (export "grow") (result i32) (drop (memory.grow (i32.const 16384))) i32.const 8)
     (func (export "trap") (result i32) unreachable))"""
 
 
@@ -112,8 +117,14 @@ class Cache(unittest.TestCase):
 
     def test_a_trap_is_a_failure_that_spoils_nothing(self) -> None:
         """It is never a rejection."""
+        self.assertEqual(_wasm.call("3", "increase", []), 4)
         self.assertRaisesRegex(RuntimeError, "(?s)nothing is proved.*unreachable", obelysk._library.call, "3", "trap")
         self.assertEqual(_wasm.call("3", "digit", []), 3)
+
+    def test_an_instance_is_used_until_it_has_grown_too_large(self) -> None:
+        """Only then is its memory returned."""
+        functions = ["increase", "digit", "grow", "digit"]
+        self.assertEqual([_wasm.call("4", function, []) for function in functions], [5, 5, 5, 4])
 
 
 if __name__ == "__main__":

@@ -1,9 +1,11 @@
 """Runs the verifier's WebAssembly modules with Wasmtime, and caches their machine code on disk."""
 
+import collections
 import contextlib
 import hashlib
 import importlib.metadata
 import importlib.resources
+import itertools
 import json
 import os
 import platform
@@ -21,9 +23,56 @@ _ADDRESS_MASK = (1 << 32) - 1
 _DIGEST_BYTES = hashlib.sha256().digest_size
 _MAX_CACHED_FILES = 8
 """Both modules for four environments, which is about 80 MB."""
+_MAX_IDLE_INSTANCES = 4
+"""As many threads can verify in parallel without loading a tokenizer again."""
+_MAX_RETAINED_BYTES = 1 << 30
+"""Enough for the tokenizers that an instance retains. A larger one has had a large proof, and its memory never shrinks."""
 _FIRST_PID = os.getpid()
 
-_modules: dict[str, tuple[wasmtime.Engine, wasmtime.Module]] = {}
+
+class _Instance:
+    """An instance of a module, which one thread at a time may use."""
+
+    def __init__(self, engine: wasmtime.Engine, module: wasmtime.Module) -> None:
+        """Start with empty memory."""
+        self.store = wasmtime.Store(engine)
+        self.exports: Any = wasmtime.Instance(self.store, module, []).exports(self.store)
+
+    def call(self, function: str, inputs: list[bytes]) -> Any:
+        """Call a function with byte strings, free them and the result, and parse its JSON."""
+        store, exports, memory = self.store, self.exports, self.exports["memory"]
+        blocks = []
+        for content in inputs:
+            if len(content) >= 1 << 31 or not (address := exports["obelysk_allocate"](store, len(content))):
+                raise wasmtime.WasmtimeError(f"no memory for {len(content)} bytes")
+            memory.write(store, content, address & _ADDRESS_MASK)
+            blocks.append((address, len(content)))
+        address = exports[function](store, *itertools.chain.from_iterable(blocks))
+        start = (address & _ADDRESS_MASK) + _LENGTH_BYTES
+        length = int.from_bytes(memory.read(store, start - _LENGTH_BYTES, start), "little")
+        text = memory.read(store, start, start + length)
+        for block in (*blocks, (address, _LENGTH_BYTES + length)):
+            exports["obelysk_free"](store, *block)
+        return json.loads(text)
+
+
+class _Module:
+    """A compiled module, and those of its instances that no thread is using."""
+
+    def __init__(self, name: str) -> None:
+        """Load the module."""
+        self.engine, self.compiled = _load(name)
+        self.idle: collections.deque[_Instance] = collections.deque(maxlen=_MAX_IDLE_INSTANCES)
+
+    def take(self) -> _Instance:
+        """Return the instance that was used last, or a new one if all are busy."""
+        try:
+            return self.idle.pop()
+        except IndexError:
+            return _Instance(self.engine, self.compiled)
+
+
+_modules: dict[str, _Module] = {}
 _locks: dict[int, threading.Lock] = {}
 """One lock for each process, because a forked child may inherit a locked one."""
 
@@ -31,27 +80,21 @@ _locks: dict[int, threading.Lock] = {}
 def call(module_name: str, function: str, inputs: list[bytes]) -> Any:
     """Call a function with byte strings, and parse its JSON.
 
-    Each call has an instance of its own. So threads share nothing, a trap spoils nothing, and the memory is returned.
+    An instance is used again, because it retains the tokenizers that it has loaded. One that has failed is not, because a trap
+    may leave its memory inconsistent.
     """
     with _locks.setdefault(os.getpid(), threading.Lock()):
         if module_name not in _modules:
-            _modules[module_name] = _load(module_name)
-    engine, module = _modules[module_name]
+            _modules[module_name] = _Module(module_name)
+    module = _modules[module_name]
     try:
-        with wasmtime.Store(engine) as store:
-            exports: Any = wasmtime.Instance(store, module, []).exports(store)
-            memory = exports["memory"]
-            arguments = []
-            for content in inputs:
-                if len(content) >= 1 << 31 or not (address := exports["obelysk_allocate"](store, len(content))):
-                    return {"failure": f"no memory for {len(content)} bytes"}
-                memory.write(store, content, address & _ADDRESS_MASK)
-                arguments += [address, len(content)]
-            start = (exports[function](store, *arguments) & _ADDRESS_MASK) + _LENGTH_BYTES
-            length = int.from_bytes(memory.read(store, start - _LENGTH_BYTES, start), "little")
-            return json.loads(memory.read(store, start, start + length))
+        instance = module.take()
+        result = instance.call(function, inputs)
     except (wasmtime.Trap, wasmtime.WasmtimeError) as error:
         return {"failure": str(error)}
+    if instance.exports["memory"].data_len(instance.store) <= _MAX_RETAINED_BYTES:
+        module.idle.append(instance)
+    return result
 
 
 def _load(name: str) -> tuple[wasmtime.Engine, wasmtime.Module]:
