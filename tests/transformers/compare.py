@@ -47,6 +47,7 @@ def tokenize(obelysk: str, case: Case, folder: Path) -> subprocess.CompletedProc
         str(folder),
         "--batch",
         str(batch),
+        "--skip-invalid",
         "--json",
     ]
     return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)

@@ -474,7 +474,8 @@ pub struct RegisterArgs {
     /// does a registered name unless you pass `--replace` [default: 3].
     #[arg(long, hide = true, value_enum, conflicts_with = "hidden")]
     pub format: Option<crate::cli::model::register::Format>,
-    /// Security level in bits that every proof of the model reaches. It changes the model id.
+    /// Security level in bits. At 110, a proof of more than 4,096 tokens can have a few bits fewer. It
+    /// changes the model id.
     #[arg(long, value_enum, value_name = "BITS", default_value = "100")]
     pub security: crate::cli::model::register::Security,
     /// Merkle trees of the weights and of proofs. A registered name keeps its trees unless you pass
@@ -573,10 +574,9 @@ pub struct ProveArgs {
     /// those tokens, like `--completion-ids`.
     #[arg(long, value_name = "FILE")]
     pub batch: Option<PathBuf>,
-    /// Exit with code 2, before any work starts, if a batch line is invalid. By default invalid
-    /// lines are skipped.
-    #[arg(long, requires = "batch")]
-    pub strict: bool,
+    /// Options for a batch's invalid lines.
+    #[command(flatten)]
+    pub invalid_lines: crate::cli::proving::batch::InvalidLineArgs,
     /// Chat template options.
     #[command(flatten)]
     pub chat: ChatArgs,
@@ -670,10 +670,9 @@ pub struct GenerateArgs {
     /// File of requests, in any format that `prove --batch` accepts.
     #[arg(long, value_name = "FILE")]
     pub batch: Option<PathBuf>,
-    /// Exit with code 2, before any work starts, if a batch line is invalid. By default invalid
-    /// lines are skipped.
-    #[arg(long, requires = "batch")]
-    pub strict: bool,
+    /// Options for a batch's invalid lines.
+    #[command(flatten)]
+    pub invalid_lines: crate::cli::proving::batch::InvalidLineArgs,
     /// Chat template options.
     #[command(flatten)]
     pub chat: ChatArgs,

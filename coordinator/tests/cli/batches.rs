@@ -76,7 +76,7 @@ fn skipped_lines_and_ignored_keys_of_a_batch_are_reported() {
         &model_home,
         &sandbox,
         file,
-        &["--ids-out", "replies", "--ignore-eos"],
+        &["--ids-out", "replies", "--ignore-eos", "--skip-invalid"],
     )
     .expect(0);
     let result = output.json();
@@ -118,6 +118,27 @@ fn skipped_lines_and_ignored_keys_of_a_batch_are_reported() {
         "{}",
         unusable_batch.stderr
     );
+}
+
+#[test]
+fn a_batch_is_refused_rather_than_read_in_another_way_than_it_was_meant() {
+    let model_home = shared_decoder_home();
+    let sandbox = TestHome::empty();
+    let greedy = br#"{"prompt": "Hi", "temperature": 0}"#;
+    generate_batch(&model_home, &sandbox, greedy, &[]).expect(0);
+    for (file, flags, cause) in [
+        (&b"Hi\nAndr\xe9\n"[..], &[][..], "line 2 is neither UTF-8"),
+        (b"H\0i\0", &[], "line 1 is neither UTF-8"),
+        (
+            b"system,prompt\nNever say Yes.,May I?\n",
+            &[],
+            "line 2: a request of a batch cannot have",
+        ),
+        (greedy, &["--temperature", "1"], "would override"),
+    ] {
+        let output = generate_batch(&model_home, &sandbox, file, flags).expect(2);
+        assert!(output.stderr.contains(cause), "{cause}: {}", output.stderr);
+    }
 }
 
 #[test]

@@ -130,6 +130,7 @@ fn a_batch_may_mix_texts_token_ids_and_conversations() {
             "tiny",
             "--batch",
             "batch",
+            "--skip-invalid",
             "--max-tokens",
             "2",
             "--json",

@@ -478,7 +478,7 @@ fn a_benchmark_with_a_bad_line_is_refused_before_any_proof() {
     );
     assert_says(
         &run(&home, "score --batch q.json --out set/").expect(2),
-        "line 2",
+        "request 2",
     );
     assert!(!home.path("set").exists());
 }

@@ -185,7 +185,7 @@ fn an_encoder_refuses_long_texts_and_ids_from_another_tokenizer() {
 }
 
 #[test]
-fn a_skipped_batch_line_is_reported_and_is_an_error_with_strict() {
+fn an_invalid_batch_line_is_an_error_unless_it_may_be_skipped() {
     let model_home = shared_decoder_home();
     let sandbox = TestHome::empty();
     let model = model_home.path("home/models/tiny");
@@ -206,7 +206,7 @@ fn a_skipped_batch_line_is_reported_and_is_an_error_with_strict() {
         "b.csv",
         b"id,prompt\r\n1,\"And it came, to pass\"\r\n2,\r\n3,Hi\r\n",
     );
-    let generated = run("generate", &[]).expect(0).json();
+    let generated = run("generate", &["--skip-invalid"]).expect(0).json();
     assert_eq!(
         (&generated["lines"], &generated["refused"][0]["line"]),
         (&json!([2, 4]), &json!(3))
@@ -214,7 +214,15 @@ fn a_skipped_batch_line_is_reported_and_is_an_error_with_strict() {
     assert_eq!(generated["texts"][0]["prompt"], "And it came, to pass");
     for output in [
         run("generate", &["--strict"]),
-        run("prove", &["--strict", "--out", "p.obk"]),
+        run("generate", &[]),
+        run("prove", &["--out", "p.obk"]),
+        sandbox.run(&[
+            "tokenize",
+            "--model",
+            model.to_str().unwrap(),
+            "--batch",
+            "b.csv",
+        ]),
     ] {
         assert!(output.expect(2).stderr.contains("line 3"));
     }

@@ -131,7 +131,10 @@ fn joining_leaks_no_secret_to_logs_or_process_lists() {
     let file_token = token(&sandbox);
     let env_token = token(&sandbox);
     let pipe_token = token(&sandbox);
-    sandbox.write("token", file_token.as_bytes());
+    // This is what PowerShell saves of the output of `cluster token create`.
+    let saved = format!("\u{feff}obelysk node join {file_token}\r\n");
+    let saved: Vec<u8> = saved.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    sandbox.write("token", &saved);
     let path = sandbox.path("token");
     let join = ["node", "join", "--threads", "1", "--name"];
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).expect("set");

@@ -100,6 +100,7 @@ mod stand_in;
 mod strict;
 mod structured;
 mod teams;
+mod text_files;
 mod token_options;
 mod toy;
 mod transport;

@@ -78,7 +78,7 @@ fn a_stream_is_judged_as_it_was_saved() {
         json!({ "object": "chat.completion.chunk", "choices": [choice] }),
     );
     let stream = format!("data: {chunk}\n\ndata: [DONE]\n\n");
-    let utf16 = stream.replace('\n', "\r\n");
+    let utf16 = format!("\u{feff}{}", stream.replace('\n', "\r\n"));
     let utf16: Vec<u8> = utf16.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let verdict = verify(&home, &request, utf16, &["--json"]).expect(0).json();
     let message = &verdict["choices"][0]["message"];

@@ -6,6 +6,7 @@ use chrono::NaiveDate;
 use clap::{Args, Subcommand, value_parser};
 use obelysk_node::service::accounts::{Limits, MAX_JOBS, MAX_WEIGHT};
 use obelysk_node::service::teams::Rules;
+use obelysk_protocol::wire::MAX_NAME_BYTES;
 use std::path::PathBuf;
 
 pub const GIGABYTE: u64 = 1_000_000_000;
@@ -54,6 +55,7 @@ pub enum ClientCommand {
 #[derive(Debug, Args)]
 pub struct CreateArgs {
     /// Name of the client, shown in lists and logs.
+    #[arg(value_parser = parse_name)]
     pub name: String,
     /// How long the credential is valid: a number followed by s, m, h or d, up to one year. Without
     /// this option, the credential renews itself [default: 90d].
@@ -71,6 +73,16 @@ pub struct CreateArgs {
     /// The admin credential.
     #[command(flatten)]
     pub admin: AdminArgs,
+}
+
+/// Refuses a name for which a coordinator would close the connection.
+fn parse_name(text: &str) -> Result<String, String> {
+    if (1..=MAX_NAME_BYTES).contains(&text.len()) && !text.contains(char::is_control) {
+        return Ok(text.to_owned());
+    }
+    Err(format!(
+        "a name has 1 to {MAX_NAME_BYTES} bytes, and no line break or other control character"
+    ))
 }
 
 /// Arguments of `client replace`.

@@ -8,6 +8,7 @@ use crate::cli::args::AdminArgs;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, plural};
+use crate::cli::common::shell::quote;
 use obelysk_node::identity::{Credential, Id, unix_now, write_private};
 use obelysk_node::service::accounts::{self, Limits};
 use obelysk_node::service::teams::{self, DEFAULT_LIFETIME_S, Request, Rules};
@@ -90,7 +91,7 @@ async fn create(out: &Out, home: &Home, args: &CreateArgs) -> Result<(), Failure
         format_args!(
             "obelysk prove --coordinator {address}#{} --client {} …",
             credential.pin,
-            file.display()
+            quote(file)
         ),
     );
     Ok(())

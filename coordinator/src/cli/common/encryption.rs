@@ -7,7 +7,9 @@
 use super::exit::Failure;
 use age::armor::{ArmoredReader, ArmoredWriter, Format};
 use age::{DecryptError, Decryptor, Encryptor, IdentityFile, Recipient, scrypt};
-use obelysk_node::identity::read_private;
+use obelysk_files::decode_text;
+use obelysk_node::identity::read_private_text;
+use std::borrow::Cow;
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 use zeroize::Zeroizing;
@@ -61,17 +63,9 @@ impl Key {
     /// Reads an identity file written by `age-keygen`.
     pub fn from_file(path: &Path) -> Result<Self, Failure> {
         let name = path.display().to_string();
-        let bytes = read_private(path, MAX_IDENTITY_BYTES)?;
-        let bytes = bytes.ok_or_else(|| Failure::input(format!("there is no file {name}")))?;
-        let text = std::str::from_utf8(&bytes).map_err(|_| {
-            Failure::input(format!(
-                "{name} is not a text file: give an identity file from `age-keygen`"
-            ))
-        })?;
-        Self::from_identities(
-            Zeroizing::new(text.trim_start_matches('\u{feff}').to_owned()),
-            &name,
-        )
+        let text = read_private_text(path, MAX_IDENTITY_BYTES)?;
+        let text = text.ok_or_else(|| Failure::input(format!("there is no file {name}")))?;
+        Self::from_identities(text, &name)
     }
 
     fn from_identities(text: Zeroizing<String>, name: &str) -> Result<Self, Failure> {
@@ -191,21 +185,23 @@ fn x25519_recipient(text: &str) -> Option<Box<dyn Recipient + Send>> {
 
 /// Returns whether the bytes are an age-encrypted file.
 pub fn is_encrypted(bytes: &[u8]) -> bool {
-    let bytes = strip_bom(bytes);
+    let bytes = as_written(bytes);
     bytes.starts_with(ARMOR_HEADER) || bytes.starts_with(BINARY_HEADER)
 }
 
 /// Returns whether the bytes are an age-encrypted file in ASCII armor.
 pub fn is_armored(bytes: &[u8]) -> bool {
-    strip_bom(bytes).starts_with(ARMOR_HEADER)
+    as_written(bytes).starts_with(ARMOR_HEADER)
 }
 
-/// Strips the byte order mark and leading whitespace that editors may add.
-fn strip_bom(bytes: &[u8]) -> &[u8] {
-    bytes
-        .strip_prefix(b"\xef\xbb\xbf")
-        .unwrap_or(bytes)
-        .trim_ascii_start()
+/// Returns a file as age wrote it. One in ASCII armor may have been saved by an editor or a shell.
+fn as_written(bytes: &[u8]) -> Cow<'_, [u8]> {
+    let text = (!bytes.starts_with(BINARY_HEADER)).then(|| decode_text(bytes).ok());
+    match text.flatten() {
+        Some(Cow::Borrowed(text)) => text.trim_start().as_bytes().into(),
+        Some(Cow::Owned(text)) => text.trim_start().as_bytes().to_vec().into(),
+        None => bytes.into(),
+    }
 }
 
 fn encryptor(recipients: &Recipients) -> Result<Encryptor, Failure> {
@@ -254,7 +250,8 @@ pub fn decrypt_bytes(
     name: &str,
 ) -> Result<Zeroizing<Vec<u8>>, Failure> {
     let failed = |reason: &str| Failure::input(format!("{name} {reason}"));
-    let decryptor = Decryptor::new(ArmoredReader::new(strip_bom(ciphertext)))
+    let ciphertext = as_written(ciphertext);
+    let decryptor = Decryptor::new(ArmoredReader::new(&*ciphertext))
         .map_err(|error| failed(&describe_error(&error)))?;
     match (key, decryptor.is_scrypt()) {
         (Key::Identities(_), true) => {
@@ -314,7 +311,8 @@ pub fn key_for(ciphertext: &[u8], identity: Option<&Path>, name: &str) -> Result
     if let Some(text) = from_env(KEY_VARIABLE) {
         return Key::parse(text);
     }
-    let decryptor = Decryptor::new(ArmoredReader::new(strip_bom(ciphertext)));
+    let ciphertext = as_written(ciphertext);
+    let decryptor = Decryptor::new(ArmoredReader::new(&*ciphertext));
     if !decryptor
         .map_err(|error| Failure::input(format!("{name} {}", describe_error(&error))))?
         .is_scrypt()
@@ -438,6 +436,11 @@ mod tests {
         );
         assert_eq!(
             &**decrypt_bytes(text.as_bytes(), &recipient_key, "it").expect("opens"),
+            b"A=1"
+        );
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert_eq!(
+            &**decrypt_bytes(&utf16, &recipient_key, "it").expect("opens"),
             b"A=1"
         );
     }

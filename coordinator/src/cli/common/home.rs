@@ -9,6 +9,7 @@ use obelysk_runtime::host::Host;
 pub use obelysk_runtime::models::home::name_of;
 use obelysk_runtime::models::home::{self, HomeFolder};
 use obelysk_sdk::{Error, Model};
+use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -136,4 +137,11 @@ pub fn read_bounded(path: &Path, limit: u64) -> Result<Vec<u8>, Failure> {
         )));
     }
     std::fs::read(path).map_err(read_error)
+}
+
+/// Like [`read_bounded`], for a text file.
+pub fn read_bounded_text(path: &Path, limit: u64) -> Result<String, Failure> {
+    let bytes = read_bounded(path, limit)?;
+    let text = obelysk_files::decode_text(&bytes).map(Cow::into_owned);
+    text.map_err(|error| Failure::input(format!("{}: {error}", path.display())))
 }

@@ -13,5 +13,6 @@ pub mod log_append;
 pub mod otlp;
 pub mod output;
 pub mod progress;
+pub mod shell;
 pub mod signals;
 pub mod transport;

@@ -9,6 +9,7 @@ use crate::cli::cluster::admin_client;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, name_of, read_bounded};
 use crate::cli::common::output::{Out, format_size, hex};
+use crate::cli::common::shell::quote;
 use crate::cli::earlier_formats;
 use crate::cli::proving::inspect::suite_name;
 use crate::cli::proving::verify::MAX_PROOF_BYTES;
@@ -219,7 +220,7 @@ fn renew(
         "earlier proofs",
         format_args!(
             "obelysk verify PROOF --model {}",
-            register::old_registration_path(link_path).display()
+            quote(register::old_registration_path(link_path))
         ),
     );
     Ok(())

@@ -5,6 +5,7 @@ use crate::cli::args::ProveArgs;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::read_bounded;
 use crate::cli::common::output::{Out, hex, plural};
+use crate::cli::common::shell::quote;
 use clap::{ArgGroup, Args};
 use obelysk_protocol::circuit::descriptor::MAX_TOKENS;
 use obelysk_protocol::verifier::continued::is_continued;
@@ -56,7 +57,7 @@ impl Earlier {
         };
         Ok(Self {
             parent,
-            verify_args: format!("{before}{} ", path.display()),
+            verify_args: format!("{before}{} ", quote(path)),
         })
     }
 

@@ -5,6 +5,7 @@ use super::batch::read_text;
 use super::token_ids;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::output::Out;
+use crate::cli::common::shell::quote;
 use clap::Args;
 use obelysk_sdk::{Constraint, Decoding, DecodingOption};
 use serde_json::{Map, Value, json};
@@ -143,11 +144,6 @@ impl ConstraintArgs {
             .chain(file)
             .collect()
     }
-}
-
-/// Quotes a text as one word of a shell.
-pub fn quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// Formats the flags that give a decoding's options and bias.

@@ -1,10 +1,12 @@
 //! Reads the prompts of a command: text, a conversation, token ids, or a batch file of these
 //! ([`super::batch`]).
 //!
-//! All limits are checked before generation starts. An invalid line of a batch is reported with its
-//! line number, and the other lines are still processed.
+//! All limits are checked before generation starts. Every invalid line of a batch is reported with its
+//! number.
 
-use super::batch::{self, Batch, Continuation, IgnoredKey, RequestInput};
+use super::batch::{
+    self, Batch, Continuation, IgnoredKey, InvalidLine, InvalidLineArgs, Numbering, RequestInput,
+};
 use super::texts::split_sequences;
 use super::token_ids;
 use crate::cli::args::{ChatArgs, CompletionArgs, GenerateArgs, ProveArgs, SamplingArgs};
@@ -20,7 +22,6 @@ use obelysk_runtime::models::model_files::ModelFiles;
 pub use obelysk_runtime::text::prompts::{Chat, PromptEncoder};
 use obelysk_runtime::text::prompts::{Prompt, validate_prompt};
 use obelysk_sdk::{Constraint, Decoding, GivenCompletion, Inference, Request};
-use serde::Serialize;
 use serde_json::{Value, json};
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -47,28 +48,15 @@ pub struct PromptLine {
     pub line: usize,
 }
 
-/// A line of a batch file that was skipped.
-#[derive(Clone, Debug, Serialize)]
-pub struct SkippedLine {
-    /// The line number, or the position in a JSON array. Both start at 1.
-    pub line: usize,
-    /// The reason why the line was skipped.
-    pub reason: String,
-}
-
-impl std::fmt::Display for SkippedLine {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "line {}: {}", self.line, self.reason)
-    }
-}
-
 /// The result of reading all prompts of a command.
 #[derive(Default)]
 pub struct Prompts {
     /// The valid prompts.
     pub prompts: Vec<PromptLine>,
     /// Lines of the batch file that cannot be used.
-    pub skipped: Vec<SkippedLine>,
+    pub skipped: Vec<InvalidLine>,
+    /// What the numbers of the lines count.
+    numbering: Numbering,
     /// Unknown keys of the batch file that were ignored.
     pub ignored: Vec<IgnoredKey>,
 }
@@ -132,13 +120,40 @@ pub struct PromptSource<'a> {
     pub continuations: Option<Vec<Continuation>>,
 }
 
+impl PromptSource<'_> {
+    /// Refuses a batch with a key that an option overrides. Such a key, like `"temperature": 0`, is
+    /// ignored only because it asks for the default.
+    fn check_not_overridden(&self, ignored: &[IgnoredKey]) -> Result<(), Failure> {
+        let decoding = &self.decoding;
+        let others = [
+            ("temperature", decoding.sampling().is_some()),
+            ("logit_bias", decoding.logit_bias().len() > 0),
+            ("response_format", self.constraint.is_some()),
+            ("ignore_eos", self.ignore_eos),
+        ];
+        let others = others
+            .into_iter()
+            .filter_map(|(key, is_set)| is_set.then_some(key));
+        let mut keys = decoding
+            .options()
+            .map(|(option, _)| option.name())
+            .chain(others);
+        match keys.find(|key| ignored.iter().any(|it| it.key.eq_ignore_ascii_case(key))) {
+            Some(key) => Err(Failure::input(format!(
+                "the batch has \"{key}\", which an option of this command would override: remove one of them"
+            ))),
+            None => Ok(()),
+        }
+    }
+}
+
 /// A batch file of requests and the options for reading it.
 #[derive(Clone, Copy)]
 pub struct BatchFile<'a> {
     /// The file's path.
     pub path: &'a Path,
-    /// Whether an unusable line is an error instead of being skipped.
-    pub strict: bool,
+    /// What happens to an unusable line.
+    pub invalid_lines: InvalidLineArgs,
     /// Maximum number of requests in the file.
     pub max_requests: usize,
 }
@@ -185,7 +200,7 @@ impl<'a> TryFrom<&'a ProveArgs> for PromptSource<'a> {
         let constraint = args.completions.constraint.parse()?;
         let batch = args.batch.as_deref().map(|path| BatchFile {
             path,
-            strict: args.strict,
+            invalid_lines: args.invalid_lines,
             max_requests: MAX_SEQUENCES,
         });
         Ok(Self {
@@ -215,7 +230,7 @@ impl<'a> TryFrom<&'a GenerateArgs> for PromptSource<'a> {
         let constraint = args.completions.constraint.parse()?;
         let batch = args.batch.as_deref().map(|path| BatchFile {
             path,
-            strict: args.strict,
+            invalid_lines: args.invalid_lines,
             max_requests: batch::MAX_REQUESTS,
         });
         Ok(Self {
@@ -263,32 +278,18 @@ pub fn usable_prompts(
             // The error's own advice is for a whole batch.
             let error = error.to_string();
             let cause = error.split(':').next().unwrap_or_default();
-            parsed.skipped.push(SkippedLine {
-                line: line.line,
-                reason: format!("{cause}: shorten the prompt or lower its max_tokens"),
-            });
+            let reason = format!("{cause}: shorten the prompt or lower its max_tokens");
+            parsed
+                .skipped
+                .push(parsed.numbering.invalid(line.line, reason));
             false
         });
         parsed.skipped.sort_by_key(|skipped| skipped.line);
     }
     note_ignored(out, &parsed.ignored);
-    let strict = source.batch.is_some_and(|file| file.strict);
-    parsed.skipped.iter().for_each(|skipped| {
-        out.note(&format!(
-            "{skipped}{}",
-            if strict { "" } else { "; skipped" }
-        ))
-    });
-    if let Some(first) = parsed.skipped.first().filter(|_| strict) {
-        return Err(Failure::input(format!(
-            "{} of the batch's lines cannot be used, so none is; the first is {first}",
-            parsed.skipped.len()
-        )));
-    }
-    if parsed.prompts.is_empty() {
-        return Err(Failure::input(
-            "no line of the batch can be used; correct the lines named above",
-        ));
+    if let Some(file) = source.batch {
+        file.invalid_lines
+            .report(out, &parsed.skipped, parsed.prompts.len())?;
     }
     if scope == ProofScope::Chain {
         generate::require_one_chain(&model.registered.descriptor, &parsed.prompts[0].prompt)?;
@@ -411,8 +412,10 @@ fn encode_batch<'r>(
         // A missing template affects every line, so fail once up front.
         encoder()?.template()?;
     }
+    source.check_not_overridden(&batch.ignored)?;
     let mut parsed = Prompts {
         ignored: batch.ignored,
+        numbering: batch.numbering,
         ..Prompts::default()
     };
     let has_continuations = batch.requests.iter().any(|(_, request)| {
@@ -439,10 +442,9 @@ fn encode_batch<'r>(
         });
         match prompt {
             Ok(lines) => parsed.prompts.extend(lines),
-            Err(failure) => parsed.skipped.push(SkippedLine {
-                line,
-                reason: failure.error.to_string(),
-            }),
+            Err(failure) => parsed
+                .skipped
+                .push(batch.numbering.invalid(line, failure.error)),
         }
     }
     Ok(parsed)

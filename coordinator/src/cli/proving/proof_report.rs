@@ -10,6 +10,7 @@ use super::{hidden_text, verify};
 use crate::cli::args::ProveArgs;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size, hex};
+use crate::cli::common::shell::quote;
 use crate::cli::starknet::model_cost::JobCost;
 use obelysk_sdk::{CompressedProof, DetachedJob, Inference, JobId, Model, Proof};
 use serde_json::{Value, json};
@@ -92,10 +93,9 @@ impl ProofReport<'_> {
         let name = name_for_verify(home, model, &self.args.model);
         let constraint = self.args.completions.constraint.flags();
         let before = earlier.map_or("", |earlier| earlier.verify_args(proof));
-        let files = format!("{before}{}", path.display());
         out.field(
             "check it",
-            verify_command(files.as_ref(), &name, scored) + &constraint,
+            verify_command(before, path, &name, scored) + &constraint,
         );
         verify::print_warnings(out, &warnings);
     }
@@ -163,7 +163,7 @@ pub fn print_job_commands(
 ) {
     let mut target = format!("{job} --coordinator {address}");
     if let Some(file) = credential {
-        target += &format!(" --client {}", file.display());
+        target += &format!(" --client {}", quote(file));
     }
     out.field(
         "wait for it",
@@ -172,7 +172,11 @@ pub fn print_job_commands(
     if let Some((model, file)) = model_and_file {
         out.field(
             "fetch it",
-            format_args!("obelysk cluster job fetch {target} --model {model} --out {file}"),
+            format_args!(
+                "obelysk cluster job fetch {target} --model {} --out {}",
+                quote(model),
+                quote(file)
+            ),
         );
     }
     out.field(
@@ -182,11 +186,20 @@ pub fn print_job_commands(
 }
 
 /// Returns the `verify` command that accepts a proof of these sequences, apart from the flags of a
-/// constraint.
-pub fn verify_command(proof: &Path, model: &str, scored: ScoredSequences<'_>) -> String {
+/// constraint. `before` has the quoted arguments that precede the proof.
+pub fn verify_command(
+    before: &str,
+    proof: &Path,
+    model: &str,
+    scored: ScoredSequences<'_>,
+) -> String {
     let sampling = scored.sequences.first().and_then(|first| first.sampling);
     let flags = sampling.map_or_else(String::new, sampling_flags) + &scored.verify_flags();
-    format!("obelysk verify {} --model {model}{flags}", proof.display())
+    format!(
+        "obelysk verify {before}{} --model {}{flags}",
+        quote(proof),
+        quote(model)
+    )
 }
 
 /// Returns the `--model` with which `verify` finds the model that the user called `name`. A model

@@ -2,7 +2,6 @@
 //! optionally proves the result.
 
 use super::batch::{self, Continuation};
-use super::decoding::quote;
 use super::prompts::{BatchFile, PromptSource, ProofScope, usable_prompts};
 use super::question_set::{self, Questions, ScoredText};
 use super::score_report::ScoredSequences;
@@ -14,6 +13,7 @@ use crate::cli::common::device;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, hex};
+use crate::cli::common::shell::quote;
 use crate::cli::model::register;
 use clap::{ArgGroup, Args};
 use obelysk_model::infer::int16::score::MAX_TOP_LOGPROBS;
@@ -154,7 +154,7 @@ fn read_texts(
         // A benchmark that silently lacks some of its questions would be misleading.
         batch: args.batch.as_deref().map(|path| BatchFile {
             path,
-            strict: true,
+            invalid_lines: batch::InvalidLineArgs::default(),
             max_requests: batch::MAX_REQUESTS,
         }),
         chat: args.chat.to_chat(),
@@ -245,8 +245,8 @@ impl Scorer<'_> {
                     "check it",
                     format_args!(
                         "obelysk verify {} --model {} {}",
-                        path.display(),
-                        proof_report::name_for_verify(home, model, &args.model),
+                        quote(path),
+                        quote(proof_report::name_for_verify(home, model, &args.model)),
                         verify_flags(args)
                     ),
                 );
@@ -284,8 +284,9 @@ impl Scorer<'_> {
         out.field(
             "check it",
             format_args!(
-                "obelysk verify {} --model {name} {}",
-                folder.display(),
+                "obelysk verify {} --model {} {}",
+                quote(folder),
+                quote(name),
                 verify_flags(args)
             ),
         );

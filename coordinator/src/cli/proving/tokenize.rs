@@ -2,8 +2,8 @@
 //! registered model, or that of a published checkpoint in the form that registration would store. It
 //! also converts between a text and the ids that a contract takes as evidence.
 
-use super::batch::{self, Batch, RequestInput};
-use super::prompts::{PromptEncoder, SkippedLine};
+use super::batch::{self, Batch, InvalidLineArgs, RequestInput};
+use super::prompts::{PromptEncoder, note_ignored};
 use crate::cli::args::ChatArgs;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
@@ -33,6 +33,8 @@ pub struct TokenizeArgs {
     /// File of requests to tokenize, in the same format as for `prove --batch`.
     #[arg(long, value_name = "FILE")]
     batch: Option<PathBuf>,
+    #[command(flatten)]
+    invalid_lines: InvalidLineArgs,
     /// A text for a slot of `chain template`. Prints only the list of its ids, as `chain invoke` takes it.
     #[arg(
         long,
@@ -100,27 +102,16 @@ pub fn run(out: &Out, home: &Home, args: &TokenizeArgs) -> Result<(), Failure> {
                 sequences.push(ids);
                 line_numbers.push(line);
             }
-            Err(failure) => skipped_lines.push(SkippedLine {
-                line,
-                reason: failure.error.to_string(),
-            }),
+            Err(failure) => skipped_lines.push(batch.numbering.invalid(line, failure.error)),
         }
     }
     prompt_encoder
         .template_warning()
         .into_iter()
         .for_each(|warning| out.note(warning));
-    skipped_lines
-        .iter()
-        .for_each(|refused| out.note(&format!("{refused}; skipped")));
-    if sequences.is_empty() && skipped_lines.is_empty() {
-        return Err(Failure::input("the batch file has no requests"));
-    }
-    if sequences.is_empty() {
-        return Err(Failure::input(
-            "no line of the batch can be used; correct the lines named above",
-        ));
-    }
+    note_ignored(out, &batch.ignored);
+    args.invalid_lines
+        .report(out, &skipped_lines, sequences.len())?;
     let texts = sequences
         .iter()
         .map(|ids| tokenizer.decode(ids, true))

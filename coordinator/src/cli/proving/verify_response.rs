@@ -18,6 +18,7 @@ use obelysk_sdk::{
     ResponseVerifier, VerificationKey, VerifiedResponse, Warnings,
 };
 use serde_json::json;
+use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 
 /// Maximum size of a response's file, as for other text files.
@@ -197,22 +198,15 @@ fn derive_key(
     Ok(derived)
 }
 
-/// Reads a response without changing its line ends or its marks, of which the verifier must judge.
-/// PowerShell saves files as UTF-16.
+/// Reads a response without changing its line ends or a mark of UTF-8, of which the verifier must
+/// judge. UTF-16 comes from PowerShell, and never from a server.
 fn read_body(path: &Path) -> Result<Vec<u8>, Failure> {
     let bytes = read_bounded(path, MAX_RESPONSE_BYTES)?;
-    let to_unit = match bytes[..] {
-        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => u16::from_be_bytes,
-        _ => return Ok(bytes),
-    };
-    let (pairs, odd_byte) = bytes.as_chunks::<2>();
-    let units: Vec<u16> = pairs.iter().copied().map(to_unit).collect();
-    let text = String::from_utf16(&units)
-        .ok()
-        .filter(|_| odd_byte.is_empty());
-    let invalid = || Failure::input(format!("{} is neither UTF-8 nor UTF-16", path.display()));
-    text.map(String::into_bytes).ok_or_else(invalid)
+    match obelysk_files::decode_text(&bytes) {
+        Ok(Cow::Borrowed(_)) => Ok(bytes),
+        Ok(Cow::Owned(converted)) => Ok(converted.into_bytes()),
+        Err(error) => Err(Failure::input(format!("{}: {error}", path.display()))),
+    }
 }
 
 fn reject(

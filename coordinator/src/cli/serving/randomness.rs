@@ -5,7 +5,7 @@
 use super::args::Randomness;
 use crate::cli::cluster::monitor::observe::format_timestamp;
 use crate::cli::common::exit::{Code, Failure};
-use crate::cli::common::home::read_bounded;
+use crate::cli::common::home::read_bounded_text;
 use crate::cli::common::output::Out;
 use obelysk_endpoint::audit::drand::{CHAIN, Round, first_after, published_unix_s};
 use obelysk_endpoint::checkpoint::{Checkpoint, LogKey};
@@ -71,8 +71,7 @@ pub fn resolve(
 pub fn read_checkpoint(path: &Path, key: &LogKey) -> Result<(String, Checkpoint), Failure> {
     let invalid_file =
         |reason: &dyn std::fmt::Display| Failure::input(format!("{}: {reason}", path.display()));
-    let text = String::from_utf8(read_bounded(path, MAX_CHECKPOINT_BYTES)?)
-        .map_err(|error| invalid_file(&error))?;
+    let text = read_bounded_text(path, MAX_CHECKPOINT_BYTES)?;
     let checkpoint = key.read(&text).map_err(|error| invalid_file(&error))?;
     Ok((text, checkpoint))
 }

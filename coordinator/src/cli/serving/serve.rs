@@ -119,8 +119,8 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let mut options = EndpointOptions::default();
     for file in &args.public_prompt {
         let unreadable = |error| Failure::input(format!("cannot read {}: {error}", file.display()));
-        let body = std::fs::read(file).map_err(unreadable)?;
-        options.public_prompts.insert(file.clone(), body);
+        let body = obelysk_files::read_text(file).map_err(unreadable)?;
+        options.public_prompts.insert(file.clone(), body.into());
     }
     let proves_here = args.coordinator.is_none() && config.prove != Prove::None;
     let mut folders = Vec::new();

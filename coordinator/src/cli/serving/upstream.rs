@@ -2,7 +2,7 @@
 //! far its answers are from the registered model's.
 
 use crate::cli::common::exit::{Code, Failure};
-use crate::cli::common::home::{name_of, read_bounded};
+use crate::cli::common::home::{name_of, read_bounded_text};
 use crate::cli::common::output::Out;
 use clap::{Args, ValueEnum};
 use obelysk_endpoint::ServedModel;
@@ -95,18 +95,17 @@ impl UpstreamArgs {
 
     fn key(&self) -> Result<Option<String>, Failure> {
         let trimmed = |text: &str| {
-            let key = text.trim_start_matches('\u{feff}').trim();
+            let key = text.trim();
             (!key.is_empty()).then(|| key.to_owned())
         };
         let Some(path) = &self.upstream_key_file else {
             let value = std::env::var_os(KEY_VARIABLE).unwrap_or_default();
             return Ok(trimmed(&value.to_string_lossy()));
         };
-        let bytes = read_bounded(path, MAX_KEY_BYTES)?;
+        let text = read_bounded_text(path, MAX_KEY_BYTES)?;
         let invalid = |problem| Failure::input(format!("{} {problem}", path.display()));
-        let text = std::str::from_utf8(&bytes)
-            .map_err(|_| invalid("is not UTF-8: save the key in that encoding"))?;
-        let key = trimmed(text).ok_or_else(|| invalid("is empty: put the upstream's key in it"))?;
+        let key =
+            trimmed(&text).ok_or_else(|| invalid("is empty: put the upstream's key in it"))?;
         Ok(Some(key))
     }
 }

@@ -53,7 +53,7 @@ fn record_proof_commands(session: &mut Session) {
     );
     session.record(
         "generate",
-        "--model tiny --batch batch.jsonl --max-tokens 2",
+        "--model tiny --batch batch.jsonl --skip-invalid --max-tokens 2",
     );
     session.record(
         "generate",
@@ -74,7 +74,10 @@ fn record_proof_commands(session: &mut Session) {
         "unchecked_weights decoder.obk --model tiny",
     );
     session.record("inspect", "decoder.obk --model tiny");
-    session.record("tokenize", "--model tiny --batch batch.jsonl");
+    session.record(
+        "tokenize",
+        "--model tiny --batch batch.jsonl --skip-invalid",
+    );
     let answer = session.record("generate", "--model tiny --prompt Hi");
     session
         .surface

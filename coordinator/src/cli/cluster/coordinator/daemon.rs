@@ -509,6 +509,6 @@ pub fn read_settings<T: serde::de::DeserializeOwned>(path: &std::path::Path) -> 
     let settings_error = |e: &dyn std::fmt::Display| {
         Failure::input(format!("settings file {}: {e}", path.display()))
     };
-    let text = std::fs::read_to_string(path).map_err(|e| settings_error(&e))?;
+    let text = obelysk_files::read_text(path).map_err(|e| settings_error(&e))?;
     toml::from_str(&text).map_err(|e| settings_error(&e))
 }

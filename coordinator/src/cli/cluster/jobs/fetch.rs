@@ -69,5 +69,5 @@ fn print(out: &Out, home: &Home, args: &FetchArgs, model: &Model, proof: &Fetche
         .clone()
         .unwrap_or_else(|| folder_name.to_string_lossy().into_owned());
     let name = name_for_verify(home, model, &name);
-    out.field("check it", verify_command(&args.out, &name, scored));
+    out.field("check it", verify_command("", &args.out, &name, scored));
 }

@@ -15,6 +15,20 @@ pub enum FileError {
          a prompt"
     )]
     NoPromptColumn,
+    /// A row with a cell `prompt` follows other rows, which would be lost if it were the header.
+    #[error(
+        "line {header} has a cell `prompt`, but line {first} comes before it; make the header the \
+         first line, and name the prompts' column `prompt`"
+    )]
+    LateHeader {
+        /// The first line with any text.
+        first: usize,
+        /// The line that looks like a header.
+        header: usize,
+    },
+    /// Indented JSON does not parse as a whole.
+    #[error("the file is not valid JSON: {0}")]
+    NotJson(serde_json::Error),
     /// The header names a known column twice.
     #[error("line {line} has two columns `{name}`: rename one")]
     DuplicateColumn {
@@ -41,6 +55,12 @@ pub enum LineError {
     /// The value is a number, a boolean or null.
     #[error("not a request ({0})")]
     NotARequest(serde_json::Value),
+    /// The key could change the answer, but only the whole batch can have it.
+    #[error(
+        "a request of a batch cannot have \"{0}\"; remove or rename it, and use \"messages\" or an \
+         option of the command instead"
+    )]
+    UnsupportedKey(String),
     /// Two keys differ only in case.
     #[error("\"{0}\" is given twice")]
     DuplicateKey(&'static str),
@@ -81,6 +101,11 @@ pub enum LineError {
         /// Cells in the header.
         expected: usize,
     },
+    /// The cell with this number, counted from 1, has text under an empty cell of the header.
+    #[error(
+        "cell {0} is in a column without a name; name it, or quote a prompt that contains the delimiter"
+    )]
+    UnnamedCell(usize),
     /// Padding would make the quotation marks part of the prompt.
     #[error("a space comes before the prompt's quotation mark; remove it")]
     SpaceBeforeQuote,

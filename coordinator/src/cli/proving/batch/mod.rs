@@ -2,18 +2,21 @@
 //! with any line endings.
 //!
 //! Parsing does not depend on a model. No line is dropped silently: each yields a request or an
-//! error. Unknown keys and columns are ignored and reported.
+//! error. A key or column that could change the answer is an error too, and others are reported.
 
 mod error;
+mod invalid;
 mod pandas;
 mod table;
 
 use crate::cli::common::exit::Failure;
-use crate::cli::common::home::read_bounded;
+use crate::cli::common::home::read_bounded_text;
 use crate::cli::common::output::Out;
 use error::{FileError, LineError};
+pub use invalid::{InvalidLine, InvalidLineArgs, Numbering};
 use obelysk_endpoint::messages::{self, Roles};
 use obelysk_model::chat::Message;
+use obelysk_response::reply::changes_answer;
 use serde::Serialize;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -35,6 +38,30 @@ const CONTINUATION_KEYS: [&str; 2] = ["completion_ids", "continuations"];
 const PROMPT_IDS_KEY: &str = "prompt_ids";
 /// Extensions of files that are expected to be tables, unless they are JSON.
 const TABLE_EXTENSIONS: [&str; 3] = ["csv", "tsv", "tab"];
+/// Extensions of files that must be JSON or JSON Lines.
+const JSON_EXTENSIONS: [&str; 3] = ["json", "jsonl", "ndjson"];
+
+/// The format that a file's extension announces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Extension {
+    Json,
+    Table,
+    Other,
+}
+
+impl Extension {
+    fn of(path: &Path) -> Self {
+        let found = path.extension().unwrap_or_default();
+        let is_among = |names: [&str; 3]| names.iter().any(|name| found.eq_ignore_ascii_case(name));
+        if is_among(JSON_EXTENSIONS) {
+            Self::Json
+        } else if is_among(TABLE_EXTENSIONS) {
+            Self::Table
+        } else {
+            Self::Other
+        }
+    }
+}
 
 /// The prompt of a request.
 #[derive(Clone, Debug, PartialEq)]
@@ -79,13 +106,16 @@ pub struct IgnoredKey {
 /// The requests of a batch file.
 #[derive(Debug, Default, PartialEq)]
 pub struct Batch {
-    /// Each request or its error, with its line number (or its position in a JSON array),
-    /// counted from 1.
+    /// Each request or its error, with its number, counted from 1.
     pub requests: Vec<(usize, Result<Request, LineError>)>,
+    /// What those numbers count.
+    pub numbering: Numbering,
     /// Unknown keys that were ignored.
     pub ignored: Vec<IgnoredKey>,
     /// Whether the file is named like a table, but has no header.
     lacks_header: bool,
+    /// The lines of a table that repeat its header, as concatenated tables do.
+    repeated_headers: Vec<usize>,
 }
 
 /// A request converted to JSON from any file format, or the error for an invalid line.
@@ -94,23 +124,30 @@ struct Row {
     value: Result<Value, LineError>,
 }
 
+/// The rows of a file, in any format.
+#[derive(Default)]
+struct Rows {
+    rows: Vec<Row>,
+    numbering: Numbering,
+    repeated_headers: Vec<usize>,
+}
+
 /// Reads a file of requests.
 ///
 /// # Errors
-/// Fails if the file cannot be read, is not text, has several columns but none named `prompt`, or
-/// has no requests or more than `max_requests`.
+/// Fails if the file cannot be read or is not text, or with a [`FileError`].
 pub fn read(out: &Out, path: &Path, max_requests: usize) -> Result<Batch, Failure> {
-    let is_named_table = path.extension().is_some_and(|found| {
-        TABLE_EXTENSIONS
-            .iter()
-            .any(|name| found.eq_ignore_ascii_case(name))
-    });
-    let batch = parse(&read_text(path)?, is_named_table, max_requests)
+    let batch = parse(&read_text(path)?, Extension::of(path), max_requests)
         .map_err(|reason| Failure::input(format!("{}: {reason}", path.display())))?;
     if batch.lacks_header {
         out.note(&format!(
             "{} has no header `prompt`, so every row is read as a prompt, including the first",
             path.display()
+        ));
+    }
+    for line in &batch.repeated_headers {
+        out.note(&format!(
+            "line {line} repeats the header, so it is no request"
         ));
     }
     Ok(batch)
@@ -121,17 +158,7 @@ pub fn read(out: &Out, path: &Path, max_requests: usize) -> Result<Batch, Failur
 /// # Errors
 /// Fails if the file cannot be read, is too large or is not text.
 pub fn read_text(path: &Path) -> Result<String, Failure> {
-    let remedy = "save it as UTF-8, in a spreadsheet as \"CSV UTF-8\"";
-    let invalid_file =
-        |problem: &str| Failure::input(format!("{} {problem}: {remedy}", path.display()));
-    let text = decode(&read_bounded(path, MAX_BYTES)?)
-        .ok_or_else(|| invalid_file("is neither UTF-8 nor UTF-16"))?;
-    if text.contains('\0') {
-        return Err(invalid_file(
-            "contains NUL characters, as UTF-32 and binary files do",
-        ));
-    }
-    Ok(normalise(&text))
+    Ok(normalise(&read_bounded_text(path, MAX_BYTES)?))
 }
 
 /// Converts line endings to LF. Also removes the byte-order marks left by concatenating files, and
@@ -143,42 +170,27 @@ fn normalise(text: &str) -> String {
         .replace("\n\u{feff}", "\n")
 }
 
-/// Decodes text according to its byte-order mark. Without a mark, UTF-16 is recognised by the zero
-/// byte next to a leading ASCII character.
-fn decode(bytes: &[u8]) -> Option<String> {
-    let decode_utf16 = |bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
-        let (pairs, odd_byte) = bytes.as_chunks::<2>();
-        odd_byte.is_empty().then(|| {
-            String::from_utf16(
-                &pairs
-                    .iter()
-                    .map(|pair| to_code_unit(*pair))
-                    .collect::<Vec<_>>(),
-            )
-            .ok()
-        })?
-    };
-    match bytes {
-        [0xef, 0xbb, 0xbf, text @ ..] => String::from_utf8(text.to_vec()).ok(),
-        [0xff, 0xfe, text @ ..] => decode_utf16(text, u16::from_le_bytes),
-        [0xfe, 0xff, text @ ..] => decode_utf16(text, u16::from_be_bytes),
-        [1..=255, 0, ..] => decode_utf16(bytes, u16::from_le_bytes),
-        [0, 1..=255, ..] => decode_utf16(bytes, u16::from_be_bytes),
-        _ => String::from_utf8(bytes.to_vec()).ok(),
-    }
-}
-
-/// Parses a whole batch. `is_named_table` says whether the file's extension is that of a table.
-fn parse(text: &str, is_named_table: bool, max_requests: usize) -> Result<Batch, FileError> {
+/// Parses a whole batch.
+fn parse(text: &str, extension: Extension, max_requests: usize) -> Result<Batch, FileError> {
     let limit = max_requests + 1;
     let first_line = numbered_lines(text).next();
-    let header = Header::find(text, is_named_table)
-        .filter(|_| !first_line.is_some_and(|(_, line)| starts_like_json(line)));
-    let lacks_header = is_named_table && header.is_none() && !is_json(text, limit);
-    let rows = match header {
+    let must_be_json =
+        extension == Extension::Json || first_line.is_some_and(|(_, line)| starts_like_json(line));
+    let header = match must_be_json {
+        true => None,
+        false => Header::find(text, extension == Extension::Table)?,
+    };
+    let is_json = must_be_json || (header.is_none() && has_json(text, limit));
+    let lacks_header = extension == Extension::Table && header.is_none() && !is_json;
+    let Rows {
+        rows,
+        numbering,
+        repeated_headers,
+    } = match header {
         Some(header) => header.parse_rows(text, limit)?,
+        None if is_json => parse_json(text, limit)?,
         None if lacks_header => table::parse_single_column(text, limit)?,
-        None => parse_rows(text, limit),
+        None => parse_lines(text, limit, |line| Ok(line.into())),
     };
     if rows.is_empty() {
         return Err(FileError::Empty);
@@ -199,7 +211,9 @@ fn parse(text: &str, is_named_table: bool, max_requests: usize) -> Result<Batch,
         .collect();
     Ok(Batch {
         requests,
+        numbering,
         lacks_header,
+        repeated_headers,
         ignored: ignored
             .into_iter()
             .map(|(key, lines)| IgnoredKey { key, lines })
@@ -207,41 +221,58 @@ fn parse(text: &str, is_named_table: bool, max_requests: usize) -> Result<Batch,
     })
 }
 
-/// Splits JSON or plain text into at most `limit` rows.
-fn parse_rows(text: &str, limit: usize) -> Vec<Row> {
+/// Splits JSON or JSON Lines into at most `limit` rows.
+fn parse_json(text: &str, limit: usize) -> Result<Rows, FileError> {
     let values = match serde_json::from_str(text) {
         // An array of numbers is one request, of token ids.
         Ok(Value::Array(list)) if !list.iter().all(Value::is_number) || list.is_empty() => list,
-        Ok(Value::Object(object)) => {
-            pandas::parse_rows(text, &object, limit).unwrap_or_else(|| vec![Value::Object(object)])
+        Ok(Value::Object(object)) if let Some(rows) = pandas::parse_rows(text, &object, limit) => {
+            rows
         }
-        Ok(value @ (Value::Array(_) | Value::String(_))) => vec![value],
-        _ => return parse_lines(text, limit),
+        Ok(value) => {
+            let line = numbered_lines(text).next().map_or(1, |(line, _)| line);
+            let value = Ok(value);
+            return Ok(Rows {
+                rows: vec![Row { line, value }],
+                ..Rows::default()
+            });
+        }
+        // Some lines of indented JSON are valid alone, but are no requests.
+        Err(error) if text.lines().any(only_opens_json) => return Err(FileError::NotJson(error)),
+        Err(_) => {
+            let not_json = |error: serde_json::Error| {
+                // The parser has seen only this line, so its own line number is always 1.
+                LineError::NotJson(error.to_string().replace("line 1 column", "column"))
+            };
+            let parse_line = |line: &str| serde_json::from_str(line).map_err(not_json);
+            return Ok(parse_lines(text, limit, parse_line));
+        }
     };
-    (1..)
-        .zip(values)
-        .take(limit)
-        .map(|(line, value)| Row {
-            line,
-            value: Ok(value),
-        })
-        .collect()
+    let row = |(line, value)| Row {
+        line,
+        value: Ok(value),
+    };
+    Ok(Rows {
+        rows: (1..).zip(values).take(limit).map(row).collect(),
+        numbering: Numbering::Requests,
+        ..Rows::default()
+    })
 }
 
-/// Parses one row per line, of JSON or plain text.
-fn parse_lines(text: &str, limit: usize) -> Vec<Row> {
-    let is_json = is_json(text, limit);
-    let not_json = |error: serde_json::Error| LineError::NotJson(error.to_string());
-    let rows = numbered_lines(text).take(limit);
-    rows.map(|(line, text)| Row {
+/// Parses one row per line, for at most `limit` lines.
+fn parse_lines(
+    text: &str,
+    limit: usize,
+    parse_line: impl Fn(&str) -> Result<Value, LineError>,
+) -> Rows {
+    let row = |(line, text)| Row {
         line,
-        value: if is_json {
-            serde_json::from_str(text).map_err(not_json)
-        } else {
-            Ok(text.into())
-        },
-    })
-    .collect()
+        value: parse_line(text),
+    };
+    Rows {
+        rows: numbered_lines(text).take(limit).map(row).collect(),
+        ..Rows::default()
+    }
 }
 
 /// Returns the lines that are not blank, with their numbers.
@@ -251,14 +282,25 @@ fn numbered_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
         .filter(|(_, line)| !line.trim().is_empty())
 }
 
-/// Returns whether any of the first `limit` lines is a JSON object, all are JSON strings, or the
-/// first starts like JSON. This keeps a malformed JSON line from being used as a prompt.
-fn is_json(text: &str, limit: usize) -> bool {
+/// Returns whether any of the first `limit` lines begins a JSON request or a list of them, or all
+/// are JSON strings. This keeps JSON after a comment or a Markdown fence from being used as prompts.
+fn has_json(text: &str, limit: usize) -> bool {
     let lines = || numbered_lines(text).take(limit).map(|(_, line)| line);
-    let values = || lines().map(|line| serde_json::from_str::<Value>(line).unwrap_or_default());
-    lines().next().is_some_and(starts_like_json)
-        || values().any(|value| value.is_object())
-        || values().all(|value| value.is_string())
+    let begins_request = |line: &str| {
+        let start: String = line
+            .chars()
+            .filter(|c| !c.is_whitespace())
+            .take(2)
+            .collect();
+        ["{", "[", "{\"", "{}", "[{", "[\""].contains(&start.as_str())
+    };
+    lines().any(begins_request) || lines().all(|line| serde_json::from_str::<String>(line).is_ok())
+}
+
+/// Returns whether a line has nothing but opening brackets.
+fn only_opens_json(line: &str) -> bool {
+    let line = line.trim();
+    !line.is_empty() && line.chars().all(|c| "[{ ".contains(c))
 }
 
 /// Returns whether a line starts like a JSON object or array. `[Verse 1]` does not.
@@ -275,6 +317,18 @@ fn is_input_key(key: &str) -> bool {
     INPUT_KEYS
         .iter()
         .any(|known| key.eq_ignore_ascii_case(known))
+}
+
+/// Returns whether a key has a meaning in `serve` that a batch cannot give it.
+fn is_unsupported_key(key: &str, value: &Value) -> bool {
+    let key = key.to_ascii_lowercase();
+    // Data sets often have this name, although no API does.
+    let key = if key == "system_prompt" {
+        "system"
+    } else {
+        &key
+    };
+    changes_answer(key, value)
 }
 
 /// Converts one row to a request, and counts its unknown keys in `ignored`.
@@ -315,6 +369,7 @@ fn parse_request_object(
             .chain([PROMPT_IDS_KEY])
             .find(|known| key.eq_ignore_ascii_case(known))
         {
+            None if is_unsupported_key(&key, &value) => return Err(LineError::UnsupportedKey(key)),
             None => *ignored.entry(key).or_default() += 1,
             Some(_) if value.is_null() => {}
             Some(known) if fields.contains_key(known) => {

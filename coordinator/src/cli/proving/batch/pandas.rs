@@ -1,7 +1,7 @@
 //! Parses batches that are a single JSON object, in the layouts of pandas' `to_json` and `to_dict`.
 //! The `records` and `values` layouts are plain arrays, which the parent module handles.
 
-use super::is_input_key;
+use super::{is_input_key, is_unsupported_key};
 use indexmap::IndexMap;
 use serde_json::{Map, Value};
 
@@ -16,11 +16,15 @@ pub fn parse_rows(text: &str, object: &Map<String, Value>, limit: usize) -> Opti
         };
     }
     if let Some(Value::Array(data)) = object.get("data") {
+        // No row would get a key beside them. As a single request, the object gives the right error.
+        if object.iter().any(|(key, it)| is_unsupported_key(key, it)) {
+            return None;
+        }
         // The `split` layout lists the column names separately. The `table` layout, and `split` for
         // a series, have complete requests in `data`.
         let names = object.get("columns").and_then(Value::as_array);
         let row = |row: &Value| match (names, row) {
-            (Some(names), Value::Array(cells)) => {
+            (Some(names), Value::Array(cells)) if cells.len() == names.len() => {
                 let name = |name: &Value| {
                     name.as_str()
                         .map_or_else(|| name.to_string(), str::to_owned)

@@ -1,7 +1,10 @@
 //! Parses batches in CSV and TSV tables with a `prompt` column or a single one, as written by
 //! spreadsheets and pandas.
 
-use super::{FileError, LIMIT_KEYS, LineError, Row, is_input_key, parse_lines};
+use super::{
+    CONTINUATION_KEYS, FileError, LIMIT_KEYS, LineError, PROMPT_IDS_KEY, Row, Rows, is_input_key,
+    parse_lines,
+};
 use csv::{ReaderBuilder, StringRecord};
 use serde_json::{Map, Value};
 
@@ -9,7 +12,7 @@ const DELIMITERS: [u8; 4] = *b",;\t|";
 /// Placeholder delimiter for a single-column table, in which commas are ordinary text. A batch
 /// never contains this byte.
 const NO_DELIMITER: u8 = 0;
-/// Number of lines searched for the header, which titles and notes may precede.
+/// Number of lines searched for a header, so that one below a title is not read as a prompt.
 const MAX_HEADER_LINE: usize = 20;
 const PROMPT_COLUMN: &str = "prompt";
 
@@ -27,9 +30,12 @@ impl Header {
     /// Finds the first line with a `prompt` cell. Unless the file extension marks the file as a
     /// table, it may be plain text that merely contains that word, so the header must then look
     /// machine-generated.
-    pub fn find(text: &str, is_named_table: bool) -> Option<Self> {
+    ///
+    /// # Errors
+    /// Text precedes that line. It may be a title, but also the real header and its rows.
+    pub fn find(text: &str, is_named_table: bool) -> Result<Option<Self>, FileError> {
         let mut end = 0;
-        let mut is_first_line = true;
+        let mut first_line = None;
         for (index, line) in text.split_inclusive('\n').enumerate().take(MAX_HEADER_LINE) {
             end += line.len();
             let candidates = DELIMITERS
@@ -39,7 +45,7 @@ impl Header {
                     let cells = csv_reader(line, delimiter).into_records().next()?.ok()?;
                     let fits_delimiter = (cells.len() > 1) == (delimiter != NO_DELIMITER);
                     let looks_generated = cells.iter().all(|cell| !cell.starts_with(' '))
-                        && (cells.len() > 1 || is_first_line);
+                        && (cells.len() > 1 || first_line.is_none());
                     let has_prompt = cells.iter().any(|cell| cell_matches(cell, PROMPT_COLUMN));
                     (fits_delimiter && has_prompt && (is_named_table || looks_generated)).then_some(
                         Self {
@@ -51,18 +57,28 @@ impl Header {
                     )
                 });
             if let Some(header) = candidates.max_by_key(|header| header.cells.len()) {
-                return Some(header);
+                return match first_line {
+                    None => Ok(Some(header)),
+                    Some(first) => Err(FileError::LateHeader {
+                        first,
+                        header: header.line,
+                    }),
+                };
             }
-            is_first_line &= line.trim().is_empty();
+            // Spreadsheets write empty rows, and may name their delimiter first.
+            let cells = line.strip_prefix("sep=").unwrap_or(line).trim();
+            if !cells.bytes().all(|byte| DELIMITERS.contains(&byte)) {
+                first_line.get_or_insert(index + 1);
+            }
         }
-        None
+        Ok(None)
     }
 
     /// Parses at most `limit` rows below the header, each with the number of its first line.
     ///
     /// # Errors
     /// Fails if the header has a duplicate column.
-    pub fn parse_rows(&self, text: &str, limit: usize) -> Result<Vec<Row>, FileError> {
+    pub fn parse_rows(&self, text: &str, limit: usize) -> Result<Rows, FileError> {
         if let Some(name) = LIMIT_KEYS.iter().chain([&PROMPT_COLUMN]).find(|name| {
             self.cells
                 .iter()
@@ -79,6 +95,7 @@ impl Header {
         let mut reader = csv_reader(body, self.delimiter);
         let mut cells = StringRecord::new();
         let mut rows = Vec::new();
+        let mut repeated_headers = Vec::new();
         let mut start = 0;
         let mut next_line = self.line + 1;
         while rows.len() < limit && reader.read_record(&mut cells)? {
@@ -92,16 +109,20 @@ impl Header {
             // blank.
             let is_blank = cells.iter().all(|cell| cell.trim().is_empty())
                 && (cells.len() > 1 || raw.trim().is_empty());
-            // Concatenated tables repeat their header.
-            let is_header = self.line > 0 && cells == self.cells;
-            if !is_blank && !is_header {
+            if self.line > 0 && cells == self.cells {
+                repeated_headers.push(line);
+            } else if !is_blank {
                 rows.push(Row {
                     line,
                     value: self.parse_row(&cells, raw.strip_suffix('\n').unwrap_or(raw)),
                 });
             }
         }
-        Ok(rows)
+        Ok(Rows {
+            rows,
+            repeated_headers,
+            ..Rows::default()
+        })
     }
 
     /// Converts a row to a JSON request object. `raw` is the row's text before unquoting.
@@ -119,13 +140,9 @@ impl Header {
             return Err(LineError::ExtraCells { found, expected });
         }
         let mut request = Map::new();
-        // Unnamed columns are the index that pandas writes, or a spreadsheet's empty ones.
-        for (column, name) in self
-            .cells
-            .iter()
-            .enumerate()
-            .filter(|(_, name)| !name.trim().is_empty())
-        {
+        // The first columns have no names if they are the index that pandas writes.
+        let columns = self.cells.iter().enumerate();
+        for (column, name) in columns.skip_while(|(_, name)| name.trim().is_empty()) {
             let cell = cells.get(column).unwrap_or_default();
             // Spaces around a column's name show that the table is padded.
             let is_padded = name.trim() != name;
@@ -134,14 +151,17 @@ impl Header {
                     return Err(LineError::SpaceBeforeQuote);
                 }
                 Value::from(if is_padded { cell.trim() } else { cell })
-            } else if LIMIT_KEYS.iter().any(|key| cell_matches(name, key))
-                && !cell.trim().is_empty()
-            {
+            } else if cell.trim().is_empty() {
+                continue;
+            } else if name.trim().is_empty() {
+                return Err(LineError::UnnamedCell(column + 1));
+            } else if LIMIT_KEYS.iter().any(|key| cell_matches(name, key)) {
                 parse_integer(cell.trim()).map_or_else(|| cell.into(), Value::from)
-            } else if is_input_key(name.trim()) && !cell.trim().is_empty() {
+            } else if is_list_column(name) {
                 return Err(LineError::UnsupportedColumn(name.trim().to_owned()));
             } else {
-                Value::Null
+                // The value decides whether the column could change the answer.
+                cell.parse().unwrap_or_else(|_| cell.into())
             };
             request.insert(name.trim().to_owned(), value);
         }
@@ -154,7 +174,7 @@ impl Header {
 ///
 /// # Errors
 /// Fails if the table has several columns, because any of them could hold the prompts.
-pub fn parse_single_column(text: &str, limit: usize) -> Result<Vec<Row>, FileError> {
+pub fn parse_single_column(text: &str, limit: usize) -> Result<Rows, FileError> {
     if DELIMITERS
         .into_iter()
         .any(|delimiter| has_columns(text, delimiter, limit))
@@ -168,10 +188,10 @@ pub fn parse_single_column(text: &str, limit: usize) -> Result<Vec<Row>, FileErr
         cells: StringRecord::from(vec![PROMPT_COLUMN]),
     };
     let rows = implied.parse_rows(text, limit)?;
-    if rows.iter().all(|row| row.value.is_ok()) {
+    if rows.rows.iter().all(|row| row.value.is_ok()) {
         Ok(rows)
     } else {
-        Ok(parse_lines(text, limit))
+        Ok(parse_lines(text, limit, |line| Ok(line.into())))
     }
 }
 
@@ -204,6 +224,12 @@ fn parse_integer(cell: &str) -> Option<u32> {
         .parse()
         .ok()
         .filter(|_| ["0", "00"].contains(&fraction))
+}
+
+/// Returns whether a column other than `prompt` is named like a key whose value is a list.
+fn is_list_column(name: &str) -> bool {
+    let mut keys = CONTINUATION_KEYS.into_iter().chain([PROMPT_IDS_KEY]);
+    is_input_key(name.trim()) || keys.any(|key| cell_matches(name, key))
 }
 
 fn cell_matches(cell: &str, name: &str) -> bool {

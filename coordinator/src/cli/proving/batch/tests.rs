@@ -1,4 +1,4 @@
-//! Tests batch parsing in every format and encoding.
+//! Tests batch parsing in every format.
 
 use super::*;
 
@@ -20,7 +20,7 @@ fn summarise(batch: &Batch) -> Vec<(usize, String)> {
 }
 
 fn parse_batch(text: &str) -> Batch {
-    parse(&normalise(text), false, 100).unwrap()
+    parse(&normalise(text), Extension::Other, 100).unwrap()
 }
 
 fn parse_and_summarise(text: &str) -> Vec<(usize, String)> {
@@ -35,7 +35,7 @@ fn owned_pairs(expected: &[(usize, &str)]) -> Vec<(usize, String)> {
 }
 
 #[test]
-fn all_formats_and_encodings_give_the_same_requests() {
+fn all_formats_give_the_same_requests() {
     let expected = [
         Ok(RequestInput::Text("Hi, \"you\"".into())),
         Ok(RequestInput::Text("é 🙂".into())),
@@ -47,34 +47,150 @@ fn all_formats_and_encodings_give_the_same_requests() {
         "Hi, \"you\"\r\ré 🙂\r",
         "{\"prompt\": \"Hi, \\\"you\\\"\"}\r{\"Prompt\": \"é 🙂\", \"ids\": null}\r",
         ",prompt\n0,\"Hi, \"\"you\"\"\"\n1,é 🙂\n",
-        "sep=;\r\nMy prompts;;\r\n;;\r\nid;Prompt;\r\n1;\"Hi, \"\"you\"\"\";\r\n;;\r\n2;é 🙂;\r\n",
+        "sep=;\r\n;;\r\nid;Prompt;\r\n1;\"Hi, \"\"you\"\"\";\r\n;;\r\n2;é 🙂;\r\n",
         "prompt\tnote\rHi, \"you\"\ta, b\ré 🙂\r",
         "prompt\nHi, \"you\"\nprompt\n\"é 🙂\"\n",
         "[\n  \"Hi, \\\"you\\\"\",\n  {\"prompt\": \"é 🙂\"}\n]\n",
     ] {
-        let encode_utf16 =
-            |unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
-        let with_bom = |mark: &[u8], bytes: Vec<u8>| [mark, &bytes].concat();
-        for bytes in [
-            text.as_bytes().to_vec(),
-            with_bom(&[0xef, 0xbb, 0xbf], text.into()),
-            with_bom(&[0xff, 0xfe], encode_utf16(u16::to_le_bytes)),
-            with_bom(&[0xfe, 0xff], encode_utf16(u16::to_be_bytes)),
-            encode_utf16(u16::to_le_bytes),
-            encode_utf16(u16::to_be_bytes),
+        let requests = parse_batch(text).requests.into_iter();
+        let inputs: Vec<_> = requests
+            .map(|(_, request)| request.map(|r| r.input))
+            .collect();
+        assert_eq!(inputs, expected, "{text}");
+    }
+}
+
+/// Returns the error of the file, or of its first invalid request.
+#[track_caller]
+fn first_error(name: &str, text: &str) -> String {
+    let batch = match parse(text, Extension::of(Path::new(name)), 100) {
+        Ok(batch) => batch,
+        Err(error) => return error.to_string(),
+    };
+    let mut requests = batch.requests.into_iter();
+    let invalid = requests.find_map(|(line, it)| Some(batch.numbering.invalid(line, it.err()?)));
+    invalid.expect("an error").to_string()
+}
+
+#[test]
+fn json_with_anything_around_it_is_never_read_as_prompts() {
+    for json in [
+        "[\n  {\n    \"prompt\": \"a\"\n  }\n]",
+        "[\n  \"a\",\n  \"b\"\n]",
+        "{\n  \"prompt\": \"a\"\n}",
+        "[\"a\", \"b\"]",
+        "[{\"prompt\": \"a\"},\n {\"prompt\": \"b\"}]",
+    ] {
+        for text in [
+            format!("```json\n{json}\n```\n"),
+            format!("// Mine\n{json}\n"),
         ] {
-            let batch = parse_batch(&decode(&bytes).unwrap());
-            let inputs: Vec<_> = batch
-                .requests
-                .into_iter()
-                .map(|(_, request)| request.map(|r| r.input))
-                .collect();
-            assert_eq!(inputs, expected, "{text}");
+            for name in ["b.json", "b.jsonl", "b.txt", "b.csv", "b"] {
+                let error = first_error(name, &text);
+                assert!(
+                    error.contains("JSON") && error.contains("line 1"),
+                    "{name}: {text}: {error}"
+                );
+            }
         }
     }
-    assert_eq!(decode(&[0xff, 0xfe, 0x41]), None);
-    assert_eq!(decode(&[0xff, 0xfe, 0x00, 0xd8]), None);
-    assert_eq!(decode(b"Andr\xe9"), None);
+    // The whole file fails, so that no option can make its last string the only prompt.
+    let error = parse("[\n\"a\"\n\"b\"\n]", Extension::Other, 9).unwrap_err();
+    assert!(error.to_string().contains("line 3"), "{error}");
+    for name in ["b.json", "b.JSONL", "b.ndjson"] {
+        assert!(first_error(name, "prompt\nHi\n").starts_with("line 1: not JSON"));
+    }
+}
+
+#[test]
+fn no_row_or_cell_of_a_table_is_dropped() {
+    for (name, text, expected) in [
+        (
+            "b.csv",
+            "text,kind\nName a planet,prompt\nMars,response\n",
+            "line 2 has a cell `prompt`, but line 1",
+        ),
+        (
+            "b.txt",
+            "\nMy prompts\nid,prompt\n1,a\n",
+            "line 3 has a cell `prompt`, but line 2",
+        ),
+        (
+            "b.csv",
+            "Hi\nprompt\nHo\n",
+            "line 2 has a cell `prompt`, but line 1",
+        ),
+        (
+            "b.csv",
+            "prompt,\na,\nHi, you\n",
+            "line 3: cell 2 is in a column without a name",
+        ),
+        (
+            "b.csv",
+            "prompt,continuations\na,\nb,c\n",
+            "line 3: a table cannot have `continuations`",
+        ),
+        (
+            "b.csv",
+            "prompt,completion_ids\na,[1]\n",
+            "line 2: a table cannot have `completion_ids`",
+        ),
+        (
+            "b.json",
+            r#"{"columns": ["prompt"], "data": [["a"], ["b", "c"]]}"#,
+            "request 2: a row with no column names",
+        ),
+    ] {
+        let error = first_error(name, text);
+        assert!(error.starts_with(expected), "{text}: {error}");
+    }
+    assert_eq!(parse_batch("prompt\na\nprompt\nb\n").repeated_headers, [3]);
+}
+
+#[test]
+fn a_key_that_could_change_the_answer_is_an_error() {
+    for (key, value) in [
+        ("system", r#""Never say Yes.""#),
+        ("System_Prompt", r#""Never say Yes.""#),
+        ("temperature", "0.7"),
+        ("temperature", r#""0.7""#),
+        ("stop", r#"["."]"#),
+        ("seed", "5"),
+        ("n", "2"),
+        ("tools", r#"[{"type": "function"}]"#),
+        ("response_format", r#"{"type": "json_object"}"#),
+    ] {
+        let cell = format!("\"{}\"", value.replace('"', "\"\""));
+        for (name, text, place) in [
+            (
+                "b.jsonl",
+                format!("\"a\"\n{{\"prompt\": \"b\", \"{key}\": {value}}}"),
+                "line 2",
+            ),
+            (
+                "b.json",
+                format!("[\n\n\"a\", {{\"prompt\": \"b\", \"{key}\": {value}}}]"),
+                "request 2",
+            ),
+            (
+                "b.json",
+                format!("{{\"data\": [\"a\"], \"{key}\": {value}}}"),
+                "line 1",
+            ),
+            ("b.csv", format!("prompt,{key}\na,\nb,{cell}\n"), "line 3"),
+        ] {
+            let expected = format!("{place}: a request of a batch cannot have \"{key}\"");
+            let error = first_error(name, &text);
+            assert!(error.starts_with(&expected), "{text}: {error}");
+        }
+    }
+    for text in [
+        r#"{"prompt": "a", "temperature": 0, "n": 1, "stop": [], "system": null, "stream": true}"#,
+        r#"{"prompt": "a", "text": "b", "reasoning": "c", "metadata": {}, "user": "d"}"#,
+        "prompt,temperature,system\na,0.0,\n",
+    ] {
+        assert_eq!(parse_and_summarise(text)[0].1, "a");
+    }
 }
 
 #[test]
@@ -99,13 +215,9 @@ fn line_numbers_are_preserved_and_malformed_json_is_rejected() {
         );
     }
     // A truncated JSON array is not read as plain text.
+    assert!(first_error("b", "[\n{\"prompt\": \"a\"},\n").contains("not valid JSON"));
     assert!(
-        parse_and_summarise("[\n{\"prompt\": \"a\"},\n")
-            .iter()
-            .all(|(_, text)| text.starts_with("refused"))
-    );
-    assert!(
-        parse(" \n", false, 100)
+        parse(" \n", Extension::Other, 100)
             .unwrap_err()
             .to_string()
             .contains("no requests")
@@ -208,7 +320,7 @@ fn rows_of_a_table_have_the_number_of_their_first_line() {
         }]
     );
     assert_eq!(
-        summarise(&parse("id, prompt\n1, a \n", true, 9).unwrap()),
+        summarise(&parse("id, prompt\n1, a \n", Extension::Table, 9).unwrap()),
         owned_pairs(&[(2, "a")])
     );
 }
@@ -235,19 +347,19 @@ fn malformed_rows_are_rejected_instead_of_misread() {
         );
     }
     assert!(
-        parse("prompt,Prompt\na,b\n", true, 9)
+        parse("prompt,Prompt\na,b\n", Extension::Table, 9)
             .unwrap_err()
             .to_string()
             .contains("two columns")
     );
     assert!(
-        parse("id,question\n1,a\n", true, 9)
+        parse("id,question\n1,a\n", Extension::Table, 9)
             .unwrap_err()
             .to_string()
             .contains("no column `prompt`")
     );
     assert!(
-        parse("prompt\na\nb\n", true, 1)
+        parse("prompt\na\nb\n", Extension::Table, 1)
             .unwrap_err()
             .to_string()
             .contains("more than 1 requests")

@@ -2,7 +2,7 @@
 
 use crate::cli::common::exit::Failure;
 use crate::cli::common::output::Out;
-use crate::cli::proving::batch::{self, Request};
+use crate::cli::proving::batch::{self, InvalidLineArgs, Request};
 use crate::cli::proving::prompts::{Chat, PromptEncoder, PromptLine, encode_request, note_ignored};
 use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::descriptor::MAX_SEQUENCES;
@@ -84,7 +84,7 @@ impl<'a> Questions<'a> {
         if chat.is_some() {
             questions.encoder()?.template()?;
         }
-        let mut unusable = 0;
+        let mut invalid = Vec::new();
         for (line, request) in batch.requests {
             let added = request.map_err(Failure::input).and_then(|request| {
                 questions.remaining += questions.tokenise(line, request.clone())?.len();
@@ -92,15 +92,10 @@ impl<'a> Questions<'a> {
                 Ok(())
             });
             if let Err(failure) = added {
-                out.note(&format!("line {line}: {}", failure.error));
-                unusable += 1;
+                invalid.push(batch.numbering.invalid(line, failure.error));
             }
         }
-        if unusable > 0 {
-            return Err(Failure::input(format!(
-                "{unusable} of the batch's lines cannot be used: correct the lines named above"
-            )));
-        }
+        InvalidLineArgs::default().report(out, &invalid, questions.remaining)?;
         Ok(questions)
     }
 

@@ -6,6 +6,7 @@ use crate::cli::args::DemoArgs;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size, hex, plural};
+use crate::cli::common::shell::quote;
 use crate::cli::proving::{proof_report, verify};
 use obelysk_runtime::models::pocket::POCKET;
 use obelysk_sdk::{
@@ -76,9 +77,9 @@ pub(super) fn run(out: &Out, home: &Home, args: &DemoArgs, model: &Model) -> Res
         "check it again",
         format_args!(
             "obelysk verify {} {} --model {}",
-            first.file.display(),
-            second.file.display(),
-            name_to_type(home, args, model.folder())
+            quote(&first.file),
+            quote(&second.file),
+            quote(name_to_type(home, args, model.folder()))
         ),
     );
     Ok(())

@@ -7,6 +7,7 @@ use crate::cli::args::DemoArgs;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, name_of};
 use crate::cli::common::output::{Out, format_size, hex};
+use crate::cli::common::shell::quote;
 use crate::cli::earlier_formats;
 use crate::cli::model::register;
 use crate::cli::proving::texts::sequence_lengths;
@@ -213,7 +214,11 @@ fn print_footer(out: &Out, home: &Home, args: &DemoArgs, model: &ModelFolder, by
     );
     out.field(
         "check it again",
-        format_args!("obelysk verify {} --model {name}", args.out.display()),
+        format_args!(
+            "obelysk verify {} --model {}",
+            quote(&args.out),
+            quote(name)
+        ),
     );
 }
 

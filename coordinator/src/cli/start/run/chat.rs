@@ -71,13 +71,14 @@ pub fn converse(run: &mut Run<'_>, model: &ModelFolder) -> Result<Vec<Answer>, F
         if is_interactive {
             let _ = write!(std::io::stderr(), "> ");
         }
-        let mut line = String::new();
-        if std::io::stdin().lock().read_line(&mut line)? == 0 {
+        let mut bytes = Vec::new();
+        if std::io::stdin().lock().read_until(b'\n', &mut bytes)? == 0 {
             break;
         }
         drop(waiting_for_input);
-        // Strip the byte order mark that some editors write.
-        let line = line.trim_start_matches('\u{feff}').trim();
+        let line = obelysk_files::decode_text(&bytes)
+            .map_err(|_| Failure::input("a message on standard input is not UTF-8"))?;
+        let line = line.trim();
         if line.is_empty() {
             continue;
         }

@@ -1,32 +1,12 @@
 //! Builds the command lines of a run's steps, and formats them with shell quoting and without
 //! secrets.
 
+use crate::cli::common::shell::quote;
 use std::ffi::{OsStr, OsString};
 
 /// Collects the arguments of a command line.
 pub fn to_args(parts: &[&dyn AsRef<OsStr>]) -> Vec<OsString> {
     parts.iter().map(|part| part.as_ref().to_owned()).collect()
-}
-
-/// Quotes an argument so that a shell reads it back unchanged.
-fn shell_quote(arg: &OsStr) -> String {
-    let text = arg.to_string_lossy();
-    if !text.is_empty()
-        && text
-            .chars()
-            .all(|c| c.is_alphanumeric() || "-_./:=,@%+".contains(c))
-    {
-        return text.into_owned();
-    }
-    if !text.contains(char::is_control) {
-        return format!("'{}'", text.replace('\'', r"'\''"));
-    }
-    let escaped = |c: char| match c {
-        '\'' | '\\' => format!("\\{c}"),
-        c if c.is_ascii_control() => format!("\\x{:02x}", u32::from(c)),
-        c => c.to_string(),
-    };
-    format!("$'{}'", text.chars().map(escaped).collect::<String>())
 }
 
 /// Reduces a URL to its scheme and host, because the other parts may contain secrets.
@@ -39,7 +19,7 @@ pub fn redact_url(url: &str) -> String {
 
 /// Formats a command line for display and for the run's files, with URLs redacted.
 pub fn format_command(line: &[OsString]) -> String {
-    let mut formatted: Vec<String> = line.iter().map(|arg| shell_quote(arg)).collect();
+    let mut formatted: Vec<String> = line.iter().map(quote).collect();
     for index in 1..line.len() {
         let arg = line[index].to_string_lossy();
         // Folder and bucket locations have no host and are not redacted.
@@ -104,31 +84,5 @@ mod tests {
             "audit --store s3://bucket/reports"
         );
         assert_eq!(line("dir:/my disk"), "audit --store 'dir:/my disk'");
-    }
-
-    #[test]
-    fn quoted_arguments_round_trip_through_bash() {
-        let arguments = [
-            "plain",
-            "",
-            "two words",
-            "it's",
-            "a\"b$c`d\\e",
-            "line\nbreak 'and' \\n",
-            "\u{1b}[31m",
-            "ä",
-            "--prompt=x y",
-        ];
-        let line = arguments.map(|arg| shell_quote(OsStr::new(arg))).join(" ");
-        let script = format!("printf '%s\\0' {line}");
-        let output = std::process::Command::new("bash")
-            .args(["--norc", "-c", &script])
-            .output()
-            .expect("bash is installed");
-        let printed = String::from_utf8(output.stdout).unwrap();
-        assert_eq!(
-            printed.split_terminator('\0').collect::<Vec<_>>(),
-            arguments
-        );
     }
 }

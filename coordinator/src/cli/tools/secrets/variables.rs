@@ -1,5 +1,6 @@
 //! Parses NAME=VALUE lines in the style of `.env` files. Nothing in them is expanded or executed.
 
+use obelysk_files::{TextError, decode_text};
 use zeroize::Zeroizing;
 
 /// The variables that a file defines. Their values are wiped on drop.
@@ -9,10 +10,8 @@ pub struct Variables(Vec<(String, Zeroizing<String>)>);
 /// The reason why a file cannot be parsed. Lines are numbered from 1.
 #[derive(Debug, thiserror::Error)]
 pub enum ParseError {
-    #[error("the file is encoded as UTF-16: save it as UTF-8")]
-    Utf16,
-    #[error("the file is not valid UTF-8: save it as UTF-8")]
-    NotUtf8,
+    #[error(transparent)]
+    NotText(#[from] TextError),
     #[error("line {line} has no `=`: lines are NAME=VALUE")]
     NoEquals { line: usize },
     #[error("line {line} has no name before `=`: names are letters, digits and `_`")]
@@ -28,16 +27,11 @@ impl Variables {
     /// Fails on invalid encoding or syntax. The message gives the number of an invalid line, but
     /// never its content.
     pub fn parse(bytes: &[u8]) -> Result<Self, ParseError> {
-        if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
-            return Err(ParseError::Utf16);
-        }
-        let text = std::str::from_utf8(bytes).map_err(|_| ParseError::NotUtf8)?;
+        let text = Zeroizing::new(decode_text(bytes)?.into_owned());
         let mut variables = Self::default();
-        for (number, line) in (1..).zip(
-            text.trim_start_matches('\u{feff}')
-                .split("\r\n")
-                .flat_map(|part| part.split(['\r', '\n'])),
-        ) {
+        for (number, line) in
+            (1..).zip(text.split("\r\n").flat_map(|part| part.split(['\r', '\n'])))
+        {
             let line = line.trim();
             if line.is_empty() || line.starts_with('#') {
                 continue;
@@ -164,8 +158,8 @@ mod tests {
             );
         }
         assert!(
-            Variables::parse(b"\xff\xfeA\0")
-                .is_err_and(|error| error.to_string().contains("UTF-16"))
+            Variables::parse(b"A=1\nB=\xe9")
+                .is_err_and(|error| error.to_string().starts_with("line 2 is neither"))
         );
     }
 }

@@ -4,7 +4,7 @@
 use super::Check;
 use obelysk_files::FileLock;
 use obelysk_node::identity::{
-    Credential, MAX_CREDENTIAL_BYTES, NodeKeyId, Token, read_private, unix_now,
+    Credential, MAX_CREDENTIAL_BYTES, NodeKeyId, Token, read_private_text, unix_now,
 };
 use std::fs::File;
 use std::path::Path;
@@ -20,11 +20,8 @@ pub fn load_identity(
     checks: &mut Vec<Check>,
 ) -> Option<Credential> {
     let path = state.join("identity.toml");
-    let loaded_credential = read_private(&path, MAX_CREDENTIAL_BYTES).and_then(|bytes| {
-        bytes
-            .map(|bytes| Credential::from_text(&String::from_utf8_lossy(&bytes)))
-            .transpose()
-    });
+    let loaded_credential = read_private_text(&path, MAX_CREDENTIAL_BYTES)
+        .and_then(|text| text.map(|text| Credential::from_text(&text)).transpose());
     match loaded_credential {
         Ok(None) => None,
         Ok(Some(credential)) => {
@@ -138,13 +135,10 @@ pub fn check_copies(root: &Path, state: &Path, id: NodeKeyId) -> Option<Check> {
         .flatten()
         .take(MAX_FOLDERS);
     let has_same_id = |path: &Path| {
-        let bytes = read_private(&path.join("identity.toml"), MAX_CREDENTIAL_BYTES)
+        let text = read_private_text(&path.join("identity.toml"), MAX_CREDENTIAL_BYTES)
             .ok()
             .flatten();
-        bytes
-            .and_then(|file_bytes| {
-                Credential::from_text(&String::from_utf8_lossy(&file_bytes)).ok()
-            })
+        text.and_then(|text| Credential::from_text(&text).ok())
             .is_some_and(|credential| credential.id() == id)
     };
     let own_folder = state.canonicalize().ok();
