@@ -355,8 +355,11 @@ class Continuation(unittest.TestCase):
             files = sorted(Path(folder).glob("*.obc"), key=lambda file: file.stat().st_size)
             checkpoints = [obelysk.Checkpoint(file.stem, file.read_bytes()) for file in files]
             self.assertEqual(checkpoints[-1], last.checkpoint)
-            files[2].write_bytes(b"")
-            self.assertEqual((verify_last(recorder, checkpoints=folder), len(fetched_proofs())), (last, 2))
+            data = checkpoints[2].data
+            # Cut off by a crash, with a damaged token, and with a damaged security level.
+            for damaged in (b"", data[:44] + b"\xff" + data[45:], data[:-36] + bytes(4) + data[-32:]):
+                files[2].write_bytes(damaged)
+                self.assertEqual((verify_last(recorder, checkpoints=folder), len(fetched_proofs())), (last, 2))
             Path(folder).chmod(0o777)
             self.assertRaisesRegex(ValueError, "other users", obelysk.Recorder, MODEL_ID, checkpoints=folder)
         proof = httpx.get(BASE + path).content

@@ -52,6 +52,11 @@ const RECORDER_OPTIONS = [...SHARED_OPTIONS, "server", "apiKey", "files", "proof
 const RESPONSE_OPTIONS = [...RECORDER_OPTIONS, ...EXCHANGE_OPTIONS];
 /** The time that a server may go without progress, unless the caller limits the whole time. */
 const TIMEOUT_S = 600;
+const RETRY_DELAY_S = 1;
+/** A server, or the gateway in front of it, responds with one of these while it restarts. */
+const AWAY_STATUSES = [502, 503, 504];
+/** Node's codes for a connection that has ended early. */
+const LOST_CONNECTION = ["ECONNRESET", "EPIPE", "UND_ERR_SOCKET", "UND_ERR_RES_CONTENT_LENGTH_MISMATCH"];
 const MAX_ERROR_BYTES = 64 << 10;
 const MAX_MESSAGE_CHARACTERS = 200;
 
@@ -145,6 +150,8 @@ function storeOf(given = []) {
 class Deadline {
   #timeout;
   #progress = new Map();
+  /** Whether any download within it has made a connection. */
+  wasReached = false;
 
   constructor(timeout) {
     this.#timeout = timeout;
@@ -227,7 +234,8 @@ async function verifyExchange(request, response, modelId, options, { retained, m
       if (lookUp(file.checkpoint)) continue;
       if (file.delay_s > 0 && !mayWait) return undefined;
       deadline.follow(file);
-      const body = retained.get(file.name) ?? (await download(addressOf(server, apiKey), file, deadline));
+      const body = retained.get(file.name) ?? (await downloadPatiently(addressOf(server, apiKey), file, deadline, mayWait));
+      if (!body) return undefined;
       found.set(file.name, body);
       // A proof is named by its digest, whereas its state changes.
       if (isProof(file.name)) [...retained.keys()].filter(isProof).forEach((name) => retained.delete(name));
@@ -626,6 +634,24 @@ function addressOf(server, apiKey) {
   return { baseUrl: url.replace(/\/+$/, "") + version, key: apiKey ?? client.authToken ?? client.apiKey };
 }
 
+/** Repeats a download while the server restarts, because it proves its logged answers once it is back. */
+async function downloadPatiently(address, file, deadline, mayWait) {
+  for (let attempt = file; ; attempt = { ...file, delay_s: RETRY_DELAY_S }) {
+    try {
+      const body = await download(address, attempt, deadline);
+      deadline.wasReached = true;
+      return body;
+    } catch (error) {
+      const code = error.cause?.code;
+      // Until a connection has been made, a refused one more likely means a wrong address than a restart.
+      const isAway = code === "ECONNREFUSED" ? deadline.wasReached : AWAY_STATUSES.includes(error.status) || LOST_CONNECTION.includes(code);
+      if (!isAway || Date.now() + RETRY_DELAY_S * 1000 >= deadline.time) throw error;
+      if (!mayWait) return undefined;
+      deadline.wasReached = true;
+    }
+  }
+}
+
 /** Makes a request that the module asks for, within its limits on size and time. */
 async function download({ baseUrl, key }, file, deadline) {
   await new Promise((resolve) => setTimeout(resolve, file.delay_s * 1000));
@@ -649,7 +675,7 @@ async function download({ baseUrl, key }, file, deadline) {
     const message = readAtMost(response, MAX_ERROR_BYTES).then((body) => JSON.parse(new TextDecoder().decode(body)).error.message);
     throw new Error(`${status} ${await message.catch(() => response.statusText)}`);
   } catch (error) {
-    throw Object.assign(new RequestFailed(`${url}: ${printable(error.cause?.message || error.message)}`), { status });
+    throw Object.assign(new RequestFailed(`${url}: ${printable(error.cause?.message || error.message)}`, { cause: error.cause }), { status });
   } finally {
     clearTimeout(timer);
     controller.abort();

@@ -8,8 +8,6 @@ import * as portable from "./index.js";
 
 export { MODEL_FILES, NeedsCheckpoint, NotProved, Rejected, RequestFailed } from "./index.js";
 
-const ID_BYTES = 32;
-
 const modules = new Map();
 
 function loadModule(name) {
@@ -46,8 +44,7 @@ function checkpointsIn(folder) {
   return {
     get(id) {
       const data = readFolder(folder, [`${id}.obc`])[`${id}.obc`];
-      // A file ends with its id. One that a crash has cut off counts as missing, so that its proof is verified again.
-      return data?.subarray(-ID_BYTES).toString("hex") === id ? { id, data } : undefined;
+      return data && { id, data };
     },
     add: ({ id, data }) => write(`${id}.obc`, data),
     salt(fresh) {

@@ -14,6 +14,11 @@ pub(crate) fn read(id: &str, data: &str) -> Result<Checkpoint, String> {
     Ok(checkpoint)
 }
 
+/// Returns whether these digits are those of any checkpoint.
+pub(crate) fn is_intact(data: &str) -> bool {
+    hex::decode(data).is_ok_and(|bytes| Checkpoint::read(&bytes).is_ok())
+}
+
 /// Returns a checkpoint's id and the bytes of its file.
 pub(crate) fn write(checkpoint: &Checkpoint) -> [String; 2] {
     [

@@ -208,9 +208,12 @@ fn verify(
     let given = call.checkpoints.unwrap_or_default();
     let read =
         |entry: &CheckpointEntry| checkpoints::read(&entry.id, &entry.data).map_err(unusable);
-    let mut held = given.iter().map(read).collect::<Result<Vec<_>, _>>()?;
+    // A damaged one counts as missing, so that its proof is verified again.
+    let intact = (given.iter()).filter(|entry| checkpoints::is_intact(&entry.data));
+    let mut held = intact.map(read).collect::<Result<Vec<_>, _>>()?;
+    let given_count = held.len();
     let mut result = json!(exchange.verify_from(&evidence, &mut held)?);
-    let new = held[given.len()..].iter().map(checkpoints::write);
+    let new = held[given_count..].iter().map(checkpoints::write);
     result["checkpoints"] = new
         .map(|[id, data]| json!({ "id": id, "data": data }))
         .collect();

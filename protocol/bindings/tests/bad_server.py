@@ -5,6 +5,7 @@ It prints the cases as JSON: each has a `server`, a `timeout`, and the `error` a
 
 import contextlib
 import gzip
+import itertools
 import json
 import sys
 import threading
@@ -25,7 +26,10 @@ MESSAGES = {
     "failed/state.json": "failed",
     "drip/manifest.json": "timed out",
     "queued/state.json": "timed out",
+    "away/state.json": "503",
 }
+RESTART = itertools.cycle(("closed", "away", "cut", ""))
+"""The faults of successive requests while a server restarts."""
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -41,7 +45,14 @@ class Handler(BaseHTTPRequestHandler):
     def respond(self, fault: str, body: bytes) -> None:
         """Write a response with this fault."""
         head = "200 OK"
+        fault = next(RESTART) if fault == "restart" else fault
         match fault:
+            case "closed":
+                return
+            case "away":
+                head = "503 Service Unavailable"
+            case "cut":
+                head += f"\r\nContent-Length: {len(body) + 1}"
             case "huge":
                 head += f"\r\nContent-Length: {1 << 40}"
             case "gzip" | "expanding":
@@ -75,14 +86,15 @@ def main() -> None:
     cases = [
         {
             "server": f"{url}/{path}",
-            "timeout": 1 if message == "timed out" else 60,
+            "timeout": 1 if message in ("timed out", "503") else 60,
             "error": "NotProved" if message == "failed" else "RequestFailed",
             "message": message + ".*`timeout` allows 1 s" * (message == "timed out"),
         }
         for path, message in MESSAGES.items()
     ]
     threading.Thread(target=server.serve_forever, daemon=True).start()
-    print(json.dumps({"golden": str(GOLDEN), "honest": f"{url}/gzip/tokenizer.json", "cases": cases}), flush=True)
+    honest = [f"{url}/gzip/tokenizer.json", f"{url}/restart/proof.obk"]
+    print(json.dumps({"golden": str(GOLDEN), "honest": honest, "cases": cases}), flush=True)
     sys.stdin.read()
 
 

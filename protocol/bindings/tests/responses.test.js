@@ -92,7 +92,7 @@ test("a compressed proof passes only under the caller's list or model key", asyn
 test("a bad server gives an error and no verdict", async () => {
   const [request, response] = ["request.json", "response.json"].map((name) => readFileSync(join(servers.golden, name)));
   const id = JSON.parse(response).obelysk.model_id;
-  assert.equal((await verifyResponse(request, response, id, { server: servers.honest })).modelId, id);
+  for (const server of servers.honest) assert.equal((await verifyResponse(request, response, id, { server })).modelId, id);
   for (const { server, timeout, error, message } of servers.cases) {
     await assert.rejects(verifyResponse(request, response, id, { server, timeout, maxBytes: 8 << 20 }), { name: error, message: new RegExp(message) });
   }

@@ -138,10 +138,11 @@ class Responses(unittest.TestCase):
         self.assertRaises(obelysk.Rejected, obelysk.verify, ordinary, registration, key_list=key_list)
 
     def test_a_bad_server_gives_an_error_and_no_verdict(self) -> None:
-        """The same files verify if the server behaves."""
+        """The same files verify if the server behaves, or only restarts."""
         request, response = (Path(SERVERS["golden"], f"{name}.json").read_text() for name in ("request", "response"))
         model_id = obelysk.model_id(Path(SERVERS["golden"], "registered.obr").read_bytes())
-        self.assertEqual(obelysk.verify_response(request, response, model_id, server=SERVERS["honest"]).model_id, model_id)
+        for server in SERVERS["honest"]:
+            self.assertEqual(obelysk.verify_response(request, response, model_id, server=server).model_id, model_id)
         for case in SERVERS["cases"]:
             with self.subTest(case["server"]), self.assertRaisesRegex(getattr(obelysk, case["error"]), case["message"]):
                 limits = {"timeout": case["timeout"], "max_bytes": 8 << 20}

@@ -10,7 +10,6 @@ from pathlib import Path
 
 from ._library import to_bytes
 
-_ID_BYTES = 32
 _SALT_BYTES = 16
 
 
@@ -57,11 +56,9 @@ class CheckpointStore:
         if self._folder is None:
             return self._held.get(checkpoint_id)
         try:
-            data = (self._folder / f"{checkpoint_id}.obc").read_bytes()
+            return Checkpoint(checkpoint_id, (self._folder / f"{checkpoint_id}.obc").read_bytes())
         except FileNotFoundError:
             return None
-        # A file ends with its id. One that a crash has cut off counts as missing, so that its proof is verified again.
-        return Checkpoint(checkpoint_id, data) if data[-_ID_BYTES:].hex() == checkpoint_id else None
 
     def add(self, checkpoint: Checkpoint) -> None:
         """Keep the checkpoint of a proof that has just been verified."""

@@ -16,6 +16,9 @@ from ._client import RequestFailed, check_charset
 _BLOCK_BYTES = 64 << 10
 _MAX_MESSAGE_CHARACTERS = 200
 _GZIP_OVERHEAD_BYTES = 256
+_RETRY_DELAY_S = 1
+_AWAY_STATUSES = (502, 503, 504)
+"""A server, or the gateway in front of it, responds with one of these while it restarts."""
 
 
 class _DeadlineReader(io.RawIOBase):
@@ -101,6 +104,7 @@ class Downloader:
         self._server = server
         self._api_key = api_key
         self._files: dict[str, bytearray] = {}
+        self._was_reached = False
         self.may_wait = True
 
     def get(self, file: dict[str, Any], deadline: float) -> bytearray:
@@ -108,18 +112,39 @@ class Downloader:
         name = file["name"]
         if name in self._files:
             return self._files[name]
-        if file["delay_s"] and not self.may_wait:
-            raise ProofPending
-        base_url, key = self._address()
-        time.sleep(file["delay_s"])
-        until = min(deadline, time.monotonic() + file["timeout_s"])
-        body = _download(file["method"], f"{base_url}/{file['path']}", key, file["max_bytes"], until)
+        body = self._download_patiently(file, deadline)
         # A proof is named by its digest, whereas its state changes.
         if name.endswith(".obk"):
             self._files = {other: content for other, content in self._files.items() if not other.endswith(".obk")}
         if name.endswith(".obk") or file["path"].startswith("models/"):
             self._files[name] = body
         return body
+
+    def _download_patiently(self, file: dict[str, Any], deadline: float) -> bytearray:
+        """Repeat a download while the server restarts, because it proves its logged answers once it is back."""
+        delay_s = file["delay_s"]
+        while True:
+            if delay_s and not self.may_wait:
+                raise ProofPending
+            base_url, key = self._address()
+            time.sleep(delay_s)
+            until = min(deadline, time.monotonic() + file["timeout_s"])
+            try:
+                body = _download(file["method"], f"{base_url}/{file['path']}", key, file["max_bytes"], until)
+            except RequestFailed as error:
+                if not self._is_server_away(error) or time.monotonic() + _RETRY_DELAY_S >= deadline:
+                    raise
+                self._was_reached, delay_s = True, _RETRY_DELAY_S
+            else:
+                self._was_reached = True
+                return body
+
+    def _is_server_away(self, error: RequestFailed) -> bool:
+        cause = getattr(error.__cause__, "reason", error.__cause__)
+        # Until a connection has been made, a refused one more likely means a wrong address than a restart.
+        if isinstance(cause, ConnectionRefusedError):
+            return self._was_reached
+        return error.status in _AWAY_STATUSES or isinstance(cause, ConnectionError | http.client.IncompleteRead)
 
     def _address(self) -> tuple[str, str | None]:
         """Return the base URL and the API key. The environment's key goes only to the environment's server."""
@@ -179,6 +204,8 @@ def _read_at_most(response: http.client.HTTPResponse, max_bytes: int) -> bytearr
     block = memoryview(bytearray(_BLOCK_BYTES))
     while len(body) + (response.length or 0) <= max_bytes:
         count = response.readinto(block)
+        if not count and response.length:
+            raise http.client.IncompleteRead(b"", response.length)
         if not count:
             return body
         body += block[:count]

@@ -6,6 +6,7 @@ use obelysk_sdk::{
 };
 use obelysk_test_support::http::{MockServer, Request, Response};
 use std::io::Write as _;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 const GOLDEN: &str = "../../tests/golden/response-1";
@@ -118,6 +119,26 @@ fn error_of(fault: Fault, file: &'static str, timeout: Duration) -> String {
         Err(ResponseError::Unavailable(message)) => message,
         other => panic!("{fault:?} {file}: {other:?}"),
     }
+}
+
+#[test]
+fn a_verifier_waits_through_a_restart_but_not_for_a_wrong_address() {
+    let attempts = AtomicUsize::new(0);
+    let server = MockServer::start_raw(move |request, stream| {
+        let is_proof = file_of(request) == "proof.obk";
+        let response = match is_proof.then(|| attempts.fetch_add(1, Ordering::SeqCst)) {
+            Some(0) => return Ok(()),
+            Some(1) => Response::new(503, ""),
+            _ => Response::new(200, golden(file_of(request))),
+        };
+        stream.write_all(&response.to_bytes())
+    });
+    let verify =
+        |url: &str| verify_response(golden("request.json"), golden("response.json"), model_id(), url);
+    verify(&server.url()).unwrap();
+    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr();
+    let error = verify(&format!("http://{}/v1", closed.unwrap())).unwrap_err();
+    assert!(error.to_string().contains("refused"), "{error}");
 }
 
 #[test]
