@@ -478,9 +478,10 @@ fn request_files_are_parsed_in_common_formats() {
                 .contains("each of its 2 answers")
         );
     }
+    assert_eq!(ClientRequests::default().add(b"\xff\xfe{\0}\0").unwrap(), 0);
     assert!(
         ClientRequests::default()
-            .add(b"\xff\xfe{\0}\0")
+            .add(b"{\0}\0")
             .unwrap_err()
             .to_string()
             .contains("UTF-8")
