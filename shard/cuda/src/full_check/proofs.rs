@@ -129,7 +129,8 @@ pub(super) fn continued<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckErro
     );
     let folder = tempfile::tempdir().map_err(CheckError::stopped)?;
     let registered = register_in_two_groups(&model, folder.path())?;
-    let prompt: Vec<u32> = (0..DeltaRule::CHUNK as u32 + 2)
+    // A link inherits only the chunks before the prompt's last few tokens.
+    let prompt: Vec<u32> = (0..DeltaRule::CHUNK as u32 + 16)
         .map(|i| i % shape.vocab)
         .collect();
     let completions = sample_batch(&model.descriptor, &model.weights, &[&prompt], None, 1, &[]);
