@@ -4,7 +4,7 @@ use crate::{Checkpoint, ModelId};
 use obelysk_gates::compressed::{KeyList, VerificationKey};
 use obelysk_model::fetch::client_config;
 use obelysk_response::receipt::{LogKey, VerifiedReceipt, verify_receipt_after};
-use obelysk_response::verify::download::{Downloader, TimeLimit};
+use obelysk_response::verify::download::{Downloader, TimeLimit, is_away_status};
 use obelysk_response::verify::{
     Download, Evidence, Exchange, KEY_LIST_FILE, ResponseError, ResponseOptions, VerifiedResponse,
     model_files, printable,
