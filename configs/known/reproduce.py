@@ -15,7 +15,13 @@ HERE: Final = Path(__file__).resolve().parent
 IDS: Final = HERE / "ids.json"
 ARCHIVE: Final = HERE / "registrations.zip"
 LISTS: Final = HERE / "key_lists.txt"
-RELEASES: Final = ("4107a5c", "7ca264fa", "0.2.0")
+RECIPES: Final = {
+    "4107a5c": ("--trees", "separate", "--format", "2", "--basis", "original", "--precision", "standard", "--test-text", "full"),
+    "7ca264fa": ("--trees", "joint"),
+    "0.2.0": (),
+}
+"""The options that give each release's ids."""
+RELEASES: Final = tuple(RECIPES)
 # The public files that registering computes. A verifier takes the others from the model's source.
 FILES: Final = ("registered.obr", "manifest.json", "fidelity.json", "sentence.json")
 # Larger presets take hours, so they are added only when they are named.
@@ -68,14 +74,12 @@ class Shipped:
         IDS.write_text(json.dumps([asdict(other) for other in self.entries], indent=2) + "\n")
 
 
-def run(program: str, home: Path, arguments: list[str], release: str = "", group: str = "model") -> dict[str, Any]:
+def run(program: str, home: Path, arguments: list[str], group: str = "model") -> dict[str, Any]:
     """Return the JSON of a command in a group, or raise `RuntimeError`."""
     command = [program, "--home", str(home), "--json", group, *arguments]
-    environment = os.environ | {"OBELYSK_DEFAULTS": release}
     # In the home folder, no local path can shadow a preset's name.
-    result = subprocess.run(command, env=environment, cwd=home, capture_output=True, text=True, check=False)
-    # A prover chooses among the known ids, so each must pass the fidelity gate that the oldest release lacks.
-    if result.returncode != 0 or "accepted by the defaults" in result.stderr:
+    result = subprocess.run(command, cwd=home, capture_output=True, text=True, check=False)
+    if result.returncode != 0:
         raise RuntimeError((result.stderr or result.stdout).strip())
     output: dict[str, Any] = json.loads(result.stdout)
     return output
@@ -98,7 +102,7 @@ def reproduce(program: str, home: Path, shipped: Shipped, preset: str, releases:
     passed = True
     for release in releases:
         try:
-            model = run(program, home, ["register", *arguments, "--name", preset, "--replace"], release)
+            model = run(program, home, ["register", *arguments, "--name", preset, "--replace", *RECIPES[release]])
         except RuntimeError as error:
             print(f"{'FAILED' if release in expected else 'left out'} {preset} {release}: {error}")
             passed &= release not in expected
@@ -123,7 +127,7 @@ def reproduce_conversion(program: str, home: Path, shipped: Shipped, original: E
     name = original.preset + FINE_SUFFIX
     if not any((entry.preset, entry.release) == (name, original.release) for entry in shipped.entries):
         return True
-    model = run(program, home, ["convert", original.preset, "--replace"], original.release)
+    model = run(program, home, ["convert", original.preset, "--replace"])
     passed = Entry(name, original.release, original.source, model["model_id"]) in shipped.entries
     print("reproduced" if passed else "FAILED", name, original.release, model["model_id"], flush=True)
     return passed and reproduce_list(program, home, shipped, Entry(name, original.release, original.source, model["model_id"]))

@@ -190,7 +190,7 @@ def try_agent(obelysk: Obelysk, name: str, published: Path | None) -> None:
     logs.mkdir(parents=True)
     serve: list[str | Path] = ["serve", "--model", registered, "--state", logs / "serve", "--prove", "requested"]
     with (
-        obelysk.listen(logs / "serve.log", *serve, "--oldest-verifier", "0.2.2") as url,
+        obelysk.listen(logs / "serve.log", *serve) as url,
         tempfile.TemporaryDirectory() as scratch,
     ):
         timeout_s = PUBLISHED_TIMEOUT_S if published else SCRIPTED_TIMEOUT_S

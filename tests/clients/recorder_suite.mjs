@@ -112,27 +112,19 @@ test("references are resolved from verified responses only", async () => {
   assert.equal((await verifyLast(recorder, { storedItems })).message.content, "Ok.");
 });
 
-test("a server that chooses the ids cannot give one a second meaning", async () => {
-  const tools = ["departure_date", "weather"].map((name) => ({ type: "function", function: { name } }));
-  const cases = {
-    "/chat/completions": [{ ...chat, tools }, { ...chat, tools: tools.slice(1) }],
-    "/responses": ["Hi", "Bye"].map((input) => ({ model: "planner", input })),
-  };
-  // These match the digits of a response's id, and the id of its first call.
-  const ids = [/(?<="prf_)\w+/, /(?<="id":")[a-zA-Z\d]{9}(?=")/];
-  for (const [route, requests] of Object.entries(cases)) {
-    const reuse = (body, id) => (id.test(body) ? body.replaceAll(id.exec(body)[0], id.exec(bodies[0][1])[0]) : body);
-    const proofs = [];
-    const faults = [undefined, (body, response) => new Response(ids.reduce(reuse, body), response)];
-    const { bodies, recorder, client } = recordedClient(faults, { proofs, addFields: false }, {});
-    for (const request of requests) await client.post(route, { body: { ...request, oldest_verifier: "0.2.1", prove: true } });
-    for (const [, body] of bodies) {
-      const url = `${baseURL}/proofs/${JSON.parse(body).id}`;
-      while (["queued", "proving"].includes((await (await fetch(`${url}?wait=60`)).json()).state));
-      proofs.push(await (await fetch(`${url}/proof.obk`)).arrayBuffer());
-    }
-    await assert.rejects(recorder.verify(), { name: "Rejected", message: /^exchange 2 of 2: the id .* earlier response/ });
+test("a server that chooses a response's id cannot give it a second meaning", async () => {
+  const digits = /(?<="prf_)\w+/;
+  const reuse = (body) => body.replaceAll(digits.exec(body)[0], digits.exec(bodies[0][1])[0]);
+  const proofs = [];
+  const faults = [undefined, (body, response) => new Response(reuse(body), response)];
+  const { bodies, recorder, client } = recordedClient(faults, { proofs, addFields: false }, {});
+  for (const input of ["Hi", "Bye"]) await client.post("/responses", { body: { model: "planner", input, prove: true } });
+  for (const [, body] of bodies) {
+    const url = `${baseURL}/proofs/${JSON.parse(body).id}`;
+    while (["queued", "proving"].includes((await (await fetch(`${url}?wait=60`)).json()).state));
+    proofs.push(await (await fetch(`${url}/proof.obk`)).arrayBuffer());
   }
+  await assert.rejects(recorder.verify(), { name: "Rejected", message: /^exchange 2 of 2: the id .* earlier response/ });
 });
 
 test("failed attempts that gave the client no answer are left out", async () => {

@@ -267,26 +267,18 @@ class OtherApis(unittest.TestCase):
         self.assertEqual(verify_last(recorder, stored_items=earlier.stored_items).message, last.choices[0].message)
 
     def test_an_id_has_one_meaning(self) -> None:
-        """Below level 0.2.2 the server chooses the ids. It may repeat a whole response, but not only its ids."""
-        tools = [{"type": "function", "function": {"name": name}} for name in ("departure_date", "weather")]
-        cases = {
-            "chat/completions": [CHAT | {"tools": tools}, CHAT | {"tools": tools[1:]}],
-            "responses": [{"model": "planner", "input": text} for text in ("Hi", "Bye")],
-        }
-        for route, given in cases.items():
-            requests = [request | {"oldest_verifier": "0.2.1", "prove": True} for request in given]
-            replies = [httpx.post(f"{BASE}/{route}", json=request) for request in requests]
-            proofs = {obelysk.Client(BASE).wait(reply.json(), for_response=True) for reply in replies}
-            first, second = (reply.text for reply in replies)
-            # The digits of the response's id, and the id of its first call.
-            for pattern in (r'"prf_(\w+)"', r'"id":"([a-zA-Z\d]{9})"'):
-                if own := re.search(pattern, second):
-                    second = second.replace(own[1], re.findall(pattern, first)[0])
-            responses = (httpx.Response(200, json=json.loads(body)) for body in (first, first, second))
-            recorder, client = replaying_client(*responses, proofs=proofs)
-            for request in (requests[0], *requests):
-                client.post(f"{BASE}/{route}", json=request)
-            self.assertRaisesRegex(obelysk.Rejected, "^exchange 3 of 3: the id .* earlier response", recorder.verify)
+        """The server chooses a response's id. It may repeat a whole response, but not only its id."""
+        requests = [{"model": "planner", "input": text, "prove": True} for text in ("Hi", "Bye")]
+        replies = [httpx.post(f"{BASE}/responses", json=request) for request in requests]
+        proofs = {obelysk.Client(BASE).wait(reply.json(), for_response=True) for reply in replies}
+        first, second = (reply.text for reply in replies)
+        first_digits, second_digits = (re.findall(r'"prf_(\w+)"', body)[0] for body in (first, second))
+        second = second.replace(second_digits, first_digits)
+        responses = (httpx.Response(200, json=json.loads(body)) for body in (first, first, second))
+        recorder, client = replaying_client(*responses, proofs=proofs)
+        for request in (requests[0], *requests):
+            client.post(f"{BASE}/responses", json=request)
+        self.assertRaisesRegex(obelysk.Rejected, "^exchange 3 of 3: the id .* earlier response", recorder.verify)
 
 
 class Chat:

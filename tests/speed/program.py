@@ -47,9 +47,8 @@ class Program:
             partial = self.home / f"partial-{model}"
             shutil.rmtree(partial, ignore_errors=True)
             shutil.copytree(sources[0] / "models" / model, partial, copy_function=os.link, ignore=lambda *_: [CODEWORDS])
-            # A home folder with models but without this file would get the defaults of the first release.
-            shutil.copy(sources[0] / "defaults.json", self.home / "defaults.new")
-            (self.home / "defaults.new").replace(self.home / "defaults.json")
+            # Without this file, a baseline of release 0.2.2 would take the folder for an earlier release's.
+            (self.home / "defaults.json").write_text('{"format":1,"release":"0.2.0","revision":"0.2.2"}')
             self.folder(model).parent.mkdir(exist_ok=True)
             partial.rename(self.folder(model))
         return self.folder(model).is_dir()

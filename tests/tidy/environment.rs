@@ -75,7 +75,7 @@ fn the_reference_lists_exactly_the_variables_that_the_code_reads() {
     let code = product_code();
     let listed = listed_variables();
     let mut used = variables_in(&code);
-    for snapshot in files("tests/compat/releases", "variables.txt") {
+    for snapshot in files("tests/compat/snapshots", "variables.txt") {
         used.extend(read(&snapshot).lines().map(str::to_owned));
     }
     used.retain(|name| !listed.contains(name) && !NOT_FOR_USERS.contains(&name.as_str()));

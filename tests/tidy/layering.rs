@@ -44,7 +44,6 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-model-tests",
         "obelysk-shard-tests",
         "obelysk-tests",
-        "obelysk-compat",
     ],
     &[
         "obelysk-test-support",
@@ -68,7 +67,6 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-node",
         "obelysk-coordinator-checker",
         "obelysk",
-        "obelysk-compat",
     ],
 ];
 /// The only dependencies that `obelysk-protocol` may have.

@@ -79,7 +79,7 @@ fn released_environment_variables_are_still_named() {
         .iter()
         .map(|file| production_code(&read(file)))
         .collect();
-    let released: String = files("tests/compat/releases", "variables.txt")
+    let released: String = files("tests/compat/snapshots", "variables.txt")
         .iter()
         .map(|file| read(file))
         .collect();

@@ -166,24 +166,12 @@ impl Model {
     /// Tokenises and validates a prompt. A template may insert the Unix time `created`.
     ///
     /// # Errors
-    /// The prompt is invalid for this model, or exceeds its context length.
-    pub fn tokenise_prompt(
-        &self,
-        kind: Kind,
-        prompt: &Prompt,
-        dialect: Dialect,
-        created: u64,
-    ) -> Result<EncodedPrompt, ApiError> {
-        self.tokenise_within(self.limit(), kind, prompt, dialect, created)
-    }
-
-    /// Like [`Self::tokenise_prompt`], with the limit of this request.
+    /// The prompt is invalid for this model, or exceeds this request's limit.
     pub(crate) fn tokenise_within(
         &self,
         limit: TokenLimit,
         kind: Kind,
         prompt: &Prompt,
-        dialect: Dialect,
         created: u64,
     ) -> Result<EncodedPrompt, ApiError> {
         let param = match kind {
@@ -218,11 +206,15 @@ impl Model {
                 )));
             }
             Prompt::Ids(_) | Prompt::Pair(_) => {
-                prompt.encode(&self.about.tokenizer, None, dialect)?
+                prompt.encode(&self.about.tokenizer, None, Dialect::Current)?
             }
             Prompt::Conversation(_) | Prompt::Messages(_) => {
                 let template = self.template()?.clone().at_time(created);
-                prompt.encode(&self.about.tokenizer, Some(template.as_ref()), dialect)?
+                prompt.encode(
+                    &self.about.tokenizer,
+                    Some(template.as_ref()),
+                    Dialect::Current,
+                )?
             }
         };
         let ids = &encoded.ids;

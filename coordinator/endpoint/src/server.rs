@@ -31,7 +31,7 @@ use obelysk_net::identity::{FolderLock, unix_now};
 use obelysk_net::service::Dialer;
 use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::transcript::Digest;
-use obelysk_response::reply::{DefaultSampling, Dialect, RequestRules, VerifierLevel};
+use obelysk_response::reply::DefaultSampling;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -64,10 +64,6 @@ pub struct EndpointOptions {
     pub clusters: Vec<ClusterGeneration>,
     /// The sampling policy for models with hidden weights.
     pub hidden_sampling: HiddenSampling,
-    /// Whether invalid and unsupported parameters are refused, instead of listed as ignored.
-    pub strict_parameters: bool,
-    /// The conventions for chats.
-    pub dialect: Dialect,
     /// The key of a log that is encrypted at rest.
     pub data_key: Option<DataKey>,
     /// The engines that generate in place of Obelysk's own, by model name.
@@ -88,12 +84,8 @@ pub struct EndpointOptions {
     pub prefix_cache_bytes: usize,
     /// Whether every answer gets the proof that release 0.2.0 makes, even if no client asks for it.
     pub released_proofs: bool,
-    /// The level of requests that name none.
-    pub oldest_verifier: VerifierLevel,
     /// The sampling of requests without a temperature, by model name.
     pub default_sampling: BTreeMap<String, DefaultSampling>,
-    /// Whether an answer without a limit gets its whole default length, even after a short prompt.
-    pub full_default_answers: bool,
     /// The number of proofs in flight at the start, if not all provers are to work.
     #[doc(hidden)]
     pub max_in_flight: Option<usize>,
@@ -115,6 +107,9 @@ pub struct EndpointOptions {
     /// The names of the models whose weights are neither published nor hidden. No API key may use them.
     #[doc(hidden)]
     pub private_models: BTreeSet<String>,
+    /// The reason why a model gives no new answers, by its name. Its logged ones are still proved.
+    #[doc(hidden)]
+    pub misread_models: BTreeMap<String, String>,
     /// The limit of each model that has only so many proofs, by its id.
     #[doc(hidden)]
     pub proof_budgets: BTreeMap<Digest, ProofBudget>,
@@ -189,8 +184,6 @@ impl Endpoint {
         let EndpointOptions {
             clusters,
             hidden_sampling,
-            strict_parameters,
-            dialect,
             data_key,
             upstreams,
             classifiers,
@@ -199,9 +192,7 @@ impl Endpoint {
             public_prompts,
             prefix_cache_bytes,
             released_proofs,
-            oldest_verifier,
             default_sampling,
-            full_default_answers,
             max_in_flight,
             metrics_listen,
             max_proof_bytes,
@@ -209,6 +200,7 @@ impl Endpoint {
             shared,
             key_lists,
             private_models,
+            misread_models,
             proof_budgets,
         } = options;
         let keys = KeyFile::in_folder(folder);
@@ -226,7 +218,6 @@ impl Endpoint {
         let own_limit = |model: &ServedModel| {
             let memory = memory_tokens.get(&model.name).copied();
             TokenLimit::new(model, config.max_tokens, memory, upstreams.get(&model.name))
-                .with_full_default_answers(full_default_answers)
         };
         let continued_limit = |model: &ServedModel| {
             let name = &model.name;
@@ -239,7 +230,6 @@ impl Endpoint {
                 memory.copied(),
                 upstreams.get(name),
             )
-            .with_full_default_answers(full_default_answers)
         };
         let mut limits: Vec<TokenLimit> = models.iter().map(own_limit).collect();
         let mut continued_limits = BTreeMap::new();
@@ -299,7 +289,7 @@ impl Endpoint {
             &lines,
             &model_ids,
             batching,
-            released_proofs || !oldest_verifier.defers_own_proofs(),
+            released_proofs,
         )?;
         let usage = Arc::new(MonthlyUsage::of_log(lines.iter().map(|(line, _)| line)));
         drop(lines);
@@ -363,16 +353,10 @@ impl Endpoint {
             authenticator: keys,
             seed_signer,
             hidden_sampling,
-            request_rules: RequestRules {
-                strict_sampling: config.sampling == Sampling::Strict,
-                strict_parameters,
-                dialect,
-                level: oldest_verifier,
-                ..RequestRules::default()
-            },
             default_sampling,
             continued_limits,
             private_models,
+            misread_models,
             proof_budgets,
             reserved_proofs: Reservations::default(),
             responses,

@@ -41,7 +41,7 @@ use obelysk_protocol::transcript::Digest;
 use obelysk_response::json::repair_surrogates;
 use obelysk_response::reply::{
     Abilities, DefaultSampling, EncodedPrompt, MAX_BODY_BYTES, Prompt, Request, RequestRules,
-    VerifierLevel, is_truncation, max_pair_tokens, read_request, translate,
+    VerifierLevel, max_pair_tokens, read_request, translate,
 };
 use obelysk_text::classifier::Classifier;
 use serde_json::{Value, json};
@@ -85,14 +85,14 @@ pub struct Service {
     pub seed_signer: Arc<SeedSigner>,
     /// The sampling policy for models with hidden weights.
     pub hidden_sampling: HiddenSampling,
-    /// The settings that affect how a request is read.
-    pub request_rules: RequestRules,
     /// The sampling of requests without a temperature, by model name.
     pub default_sampling: BTreeMap<String, DefaultSampling>,
     /// The models whose proofs this server can continue, each with its limit for such answers.
     pub continued_limits: BTreeMap<Digest, TokenLimit>,
     /// The names of the models whose weights are neither published nor hidden.
     pub private_models: BTreeSet<String>,
+    /// The reason why a model gives no new answers, by its name.
+    pub misread_models: BTreeMap<String, String>,
     /// The limit of each model that has only so many proofs.
     pub proof_budgets: BTreeMap<Digest, ProofBudget>,
     /// The proofs of those models that requests in progress will need.
@@ -171,7 +171,7 @@ impl Service {
                 "model_id": hex::encode(model.id), "kind": kind, "max_tokens": model.longest,
                 "upstream": model.upstream_name(), "log_key": self.recorder.log.signer().key().to_string(),
                 "seed_key": supports_sampling.then(|| self.seed_signer.key()), "accepts_raw_seed": supports_sampling && self.accepts_raw_seed(model),
-                "oldest_verifier": self.request_rules.level, "verifier_levels": VerifierLevel::ALL,
+                "oldest_verifier": VerifierLevel::NEWEST, "verifier_levels": [VerifierLevel::NEWEST],
                 "continued_proofs": self.continued_limits.contains_key(&model.id),
                 "max_continued_tokens": self.continued_limits.get(&model.id).map(|limit| limit.tokens),
             },
@@ -207,18 +207,13 @@ impl Service {
     pub fn default_sampling_warning(&self, model: &Model) -> Option<String> {
         let name = &model.about.name;
         let configured = *self.default_sampling.get(name)?;
-        let level = self.request_rules.level;
         Some(match self.abilities(model).default_sampling {
             None => format!("`{name}` is not sampled here, so it has no default sampling"),
             Some(supported) if supported != configured => format!(
                 "the default sampling of `{name}` is only {supported}, because its other options \
                  need layer groups, public weights and no upstream"
             ),
-            Some(_) if level.has_default_sampling() => return None,
-            Some(_) => format!(
-                "the verifier of release {level} rejects a default sampling, so that of `{name}` \
-                 applies only to requests that name a later one: raise --oldest-verifier"
-            ),
+            Some(_) => return None,
         })
     }
 
@@ -385,16 +380,19 @@ impl Service {
             let model = self.model(name, caller);
             model.map_or(Abilities::ALL, |model| self.abilities(model))
         };
-        let mut rules = self.request_rules;
-        // No release answered a request of these APIs that it could not obey.
-        rules.strict_parameters |= api.is_translated();
+        let mut rules = RequestRules::SERVED;
         let seed = random().ok_or_else(|| ApiError::internal("the system has no randomness"))?;
         rules.random_seed = u64::from_le_bytes(seed);
         let request = match api.encoder_task() {
             Some(task) => task.read(body, rules)?,
             None => read_request(api.kind(), body, rules, abilities)?,
         };
+        request.level.check_served()?;
         let model = self.model(&request.model, caller)?.clone();
+        if let Some(reason) = self.misread_models.get(&model.about.name) {
+            let text = format!("The model `{}` gives no answers: {reason}", request.model);
+            return Err(ApiError::new(StatusCode::CONFLICT, "model_misread", text));
+        }
         model.check_task(api.encoder_task(), self.classifiers.get(&model.about.name))?;
         Ok((request, model))
     }
@@ -460,8 +458,7 @@ impl Service {
         }
         let options = self.answer_options(&model, &request, scope);
         let slot = self.reserve_slots(caller, &request)?;
-        let request = crate::structured::select_grammar(request).await?;
-        let request = limit_truncation(&model, request, &sent).await?;
+        request.limit_truncation(Some(max_pair_tokens(&model.about.registered.descriptor)));
         // Verifiers render the prompt with the time that the response states.
         let created = unix_now();
         let prompts = tokenise(&model, &request, options.limit, created).await?;
@@ -471,6 +468,7 @@ impl Service {
             .flat_map(|prompt| vec![prompt; request.choices_per_prompt])
             .collect();
         let (mut request, prompts) = crate::structured::prepare(&model, request, prompts).await?;
+        request.check_obeyed(self.config.sampling == Sampling::Lenient)?;
         let admission = (self.admit(&model, &request, &options, &prompts, slot)).await?;
         let issuer = ReceiptIssuer::new(&self.recorder, api, model.id, &sent, &request, created);
         if kind == Kind::Embedding {
@@ -642,10 +640,10 @@ async fn tokenise(
 ) -> Result<Vec<EncodedPrompt>, ApiError> {
     let model = model.clone();
     let inputs = request.prompts.clone();
-    let (kind, dialect) = (request.kind, request.dialect);
+    let kind = request.kind;
     let tokenise_all = move || -> Result<Vec<_>, ApiError> {
         let tokenise = |(index, (prompt, _)): (usize, &(Prompt, Value))| {
-            let outcome = model.tokenise_within(limit, kind, prompt, dialect, created);
+            let outcome = model.tokenise_within(limit, kind, prompt, created);
             outcome.map_err(|error| match prompt {
                 Prompt::Pair(_) => error.with_note(&format!(
                     "This is about the query with document {index}, counted from 0. Send \
@@ -663,39 +661,6 @@ async fn tokenise(
     tokio::task::spawn_blocking(tokenise_all)
         .await
         .map_err(ApiError::internal)?
-}
-
-/// Lowers the length to which a reranker's pairs are truncated to the model's limit. At a level whose
-/// verifier rejects truncation, the pairs stay whole if they all fit. Otherwise that release refuses
-/// the request too. `sent` is the request's body.
-async fn limit_truncation(
-    model: &Arc<Model>,
-    mut request: Request,
-    sent: &Value,
-) -> Result<Request, ApiError> {
-    let has_pairs = matches!(request.prompts.first(), Some((Prompt::Pair(_), _)));
-    if has_pairs && !request.level.truncates_documents() {
-        let mut whole = request.clone();
-        whole.limit_truncation(None);
-        let fields = sent.as_object().into_iter().flatten();
-        let limits = fields.filter(|(name, value)| is_truncation(name) && !value.is_null());
-        whole.ignored.extend(limits.map(|(name, _)| name.clone()));
-        whole.ignored.sort();
-        let model = model.clone();
-        let if_it_fits = move || {
-            let fits = |(pair, _): &(Prompt, Value)| {
-                let encoded = model.tokenise_prompt(whole.kind, pair, whole.dialect, 0);
-                encoded.is_ok()
-            };
-            whole.prompts.iter().all(fits).then_some(whole)
-        };
-        let whole = tokio::task::spawn_blocking(if_it_fits).await;
-        if let Some(whole) = whole.map_err(ApiError::internal)? {
-            return Ok(whole);
-        }
-    }
-    request.limit_truncation(Some(max_pair_tokens(&model.about.registered.descriptor)));
-    Ok(request)
 }
 
 fn ids_of(prompts: &[EncodedPrompt]) -> Vec<Vec<u32>> {

@@ -17,8 +17,6 @@ pub struct EndpointSettings {
     pub config: EndpointConfig,
     /// The models whose weights the operator declares public.
     pub public_models: Vec<String>,
-    /// The level of requests that name none.
-    pub oldest_verifier: VerifierLevel,
     /// The sampling of requests without a temperature.
     pub default_sampling: SamplingSetting,
     /// The expected wait for a proof beyond which requests are refused, in seconds; 0 for no limit.
@@ -86,7 +84,10 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for ConfigKeys<'_, A> {
         while let Some(key) = self.file.next_key::<String>()? {
             match key.as_str() {
                 "public_models" => self.settings.public_models = self.file.next_value()?,
-                "oldest_verifier" => self.settings.oldest_verifier = self.file.next_value()?,
+                "oldest_verifier" => {
+                    let level: VerifierLevel = self.file.next_value()?;
+                    level.check_served().map_err(serde::de::Error::custom)?;
+                }
                 "default_sampling" => self.settings.default_sampling = self.file.next_value()?,
                 "max_proof_delay_s" => self.settings.max_proof_delay_s = self.file.next_value()?,
                 "max_proof_bytes" => self.settings.max_proof_bytes = self.file.next_value()?,
@@ -146,14 +147,13 @@ mod tests {
     #[test]
     fn later_settings_stand_among_the_released_ones() {
         let parse = toml::from_str::<EndpointSettings>;
-        let text = "oldest_verifier = '0.2.0'\nmode = 1\ndefault_sampling = 'model'";
+        let text = "oldest_verifier = '0.2.2'\nmode = 1\ndefault_sampling = 'model'";
         let settings = parse(text).unwrap();
-        assert_eq!(settings.oldest_verifier, VerifierLevel::V0_2_0);
         assert_eq!(settings.config.mode, 1);
         assert_eq!(settings.default_sampling, SamplingSetting::Model);
         for (text, expected) in [
             ("oldest_verifer = '0.2.0'", "`oldest_verifer`"),
-            ("oldest_verifier = '0.1.2'", "one of 0.2.0, 0.2.1, 0.2.2"),
+            ("oldest_verifier = '0.2.1'", "cannot be 0.2.1"),
             ("default_sampling = 'top_p=0.9'", "needs a `temperature`"),
             ("\nmax_tokens = 'many'", "line 2"),
         ] {

@@ -14,18 +14,6 @@ fn refusal(error: SchemaError) -> ApiError {
     RequestError::from(error).into()
 }
 
-/// Applies [`Request::with_grammar_of_level`], on a blocking thread if it compiles a grammar.
-///
-/// # Errors
-/// The request names a level that cannot have its schema.
-pub async fn select_grammar(request: Request) -> Result<Request, ApiError> {
-    if request.level.has_grammar_2() || !request.may_be_constrained() {
-        return Ok(request);
-    }
-    let selected = tokio::task::spawn_blocking(|| request.with_grammar_of_level()).await;
-    Ok(selected.map_err(ApiError::internal)??)
-}
-
 /// Makes a request follow its schema and its strict tools. Grammars are compiled on a blocking
 /// thread.
 ///
@@ -36,17 +24,13 @@ pub async fn prepare(
     mut request: Request,
     mut prompts: Vec<EncodedPrompt>,
 ) -> Result<(Request, Vec<EncodedPrompt>), ApiError> {
-    if !request.may_be_constrained() && !request.has_strict_call {
+    if !request.may_be_constrained() {
         return Ok((request, prompts));
     }
     let model = model.clone();
     let constrain = move || {
         match model.vocabulary() {
-            Ok(vocabulary) if request.level.has_grammar_2() => {
-                request.constrain_at_level(&mut prompts, &vocabulary)?;
-            }
-            // Only a chat can demand a call, and all its answers have one prompt.
-            Ok(_) => (prompts.iter().take(1)).for_each(|it| request.constrain_call(&it.format)),
+            Ok(vocabulary) => request.constrain_at_level(&mut prompts, &vocabulary)?,
             Err(error) if request.decoding.constraint.is_some() => return Err(refusal(error)),
             // Strict tools then stay ignored.
             Err(_) => {}

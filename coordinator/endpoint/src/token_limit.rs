@@ -12,8 +12,6 @@ use std::fmt;
 /// The default of `max_tokens` and `batch_tokens` in earlier releases, whose settings files state it.
 /// No default is lower.
 pub const EARLIER_DEFAULT_TOKENS: usize = 1024;
-/// The length of an answer, unless the request or the server states a limit.
-const DEFAULT_ANSWER_TOKENS: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
@@ -38,8 +36,6 @@ pub(crate) struct TokenLimit {
     setting: Option<usize>,
     /// Maximum number of generated tokens in one proof.
     max_generated: usize,
-    /// Whether a short prompt counts towards the default length of its answer, as until release 0.2.1.
-    counts_prompt: bool,
 }
 
 impl TokenLimit {
@@ -95,7 +91,6 @@ impl TokenLimit {
             cause: Cause::Context,
             setting,
             max_generated: descriptor.max_tokens(),
-            counts_prompt: true,
         };
         for (tokens, cause) in [
             (Some(format_tokens), format_cause),
@@ -109,13 +104,6 @@ impl TokenLimit {
             }
         }
         limit
-    }
-
-    /// Returns the limit with which an answer's default length does not depend on its prompt, if
-    /// `is_wanted`.
-    pub const fn with_full_default_answers(mut self, is_wanted: bool) -> Self {
-        self.counts_prompt = !is_wanted;
-        self
     }
 
     /// Returns the limit for answers whose proof has the token lists of this decoding.
@@ -157,16 +145,9 @@ impl TokenLimit {
 
     /// Returns the most tokens that the answer to a prompt gets, given the request's `max_tokens`.
     pub fn answer_tokens(&self, prompt_tokens: usize, requested: Option<usize>) -> usize {
-        let default = match self.setting {
-            Some(_) => usize::MAX,
-            // Clients of earlier releases rely on such an answer ending where it did there.
-            None if self.counts_prompt && prompt_tokens < EARLIER_DEFAULT_TOKENS => {
-                EARLIER_DEFAULT_TOKENS - prompt_tokens
-            }
-            None => DEFAULT_ANSWER_TOKENS,
-        };
+        // Any other default would be a cut that the server chose.
         requested
-            .unwrap_or(default)
+            .unwrap_or(usize::MAX)
             .min(self.tokens.saturating_sub(prompt_tokens))
             .min(self.max_generated)
     }
@@ -234,18 +215,14 @@ mod tests {
             cause: Cause::Context,
             setting,
             max_generated: 4096,
-            counts_prompt: true,
         }
     }
 
     #[test]
-    fn answers_keep_their_earlier_caps_and_fit_a_proof() {
+    fn answers_end_only_at_the_limits_of_the_context_and_of_a_proof() {
         let default = limit(8192, None);
-        let caps = [10, 1023, 1024, 5000, 8000].map(|prompt| default.answer_tokens(prompt, None));
-        assert_eq!(caps, [1014, 1, 1024, 1024, 192]);
-        let full = default.with_full_default_answers(true);
-        let caps = [10, 1000, 8000].map(|prompt| full.answer_tokens(prompt, None));
-        assert_eq!(caps, [1024, 1024, 192]);
+        let caps = [10, 5000, 8000].map(|prompt| default.answer_tokens(prompt, None));
+        assert_eq!(caps, [4096, 3192, 192]);
         let requested = [2000, 5000].map(|tokens| default.answer_tokens(10, Some(tokens)));
         assert_eq!(requested, [2000, 4096]);
         assert_eq!(limit(3000, Some(3000)).answer_tokens(1500, None), 1500);

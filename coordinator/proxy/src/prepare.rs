@@ -74,6 +74,9 @@ impl Proxy {
         self.remove_hosted_tools(&mut body);
         let sent_at = unix_now();
         let (mut request, mut prompts) = self.read(kind, &body, sent_at)?;
+        if !self.args.allows(WarningCode::IGNORED_PARAMETER) {
+            request.check_obeyed(false)?;
+        }
         for _ in 0..MAX_REMOVAL_ROUNDS {
             if request.ignored.is_empty() {
                 break;
@@ -166,7 +169,10 @@ impl Proxy {
         unix_s: u64,
     ) -> Result<(Request, Vec<EncodedPrompt>), RequestError> {
         let model = &self.model;
-        let rules = RequestRules::default();
+        let rules = RequestRules {
+            strict_parameters: !self.args.allows(WarningCode::IGNORED_PARAMETER),
+            ..RequestRules::default()
+        };
         let mut request = read_request(kind, &body.to_bytes(), rules, |_| model.abilities())?;
         let mut prompts = model.encode(&request, unix_s)?;
         // Only this shows which strict tools can be obeyed.

@@ -104,40 +104,11 @@ fn reports_progress(command: &Command) -> bool {
     }
 }
 
-/// Returns whether a command stores files in the home folder long before it ends, if it ever does.
-fn fills_home_while_running(command: &Command) -> bool {
-    match command {
-        Command::Coordinator(CoordinatorCommand::Serve(_) | CoordinatorCommand::Join(_))
-        | Command::Node(NodeCommand::Join(_))
-        | Command::Model(args::ModelCommand::Fetch { out: None, .. })
-        | Command::Demo(_) => true,
-        #[cfg(feature = "serve")]
-        Command::Relay(RelayCommand::Serve { .. })
-        | Command::Serve(_)
-        | Command::Proxy(_)
-        | Command::Run(_) => true,
-        #[cfg(feature = "tools")]
-        Command::Bench(_) => true,
-        _ => false,
-    }
-}
-
 fn start(out: &Out, cli: Cli, files: CommandFiles) -> Result<(), Failure> {
     common::transport::select(cli.transport)?;
     let home = Home::find(cli.home)?;
     files.check(home.root())?;
-    // A server with its own state folder also runs where the home folder is read-only.
-    if fills_home_while_running(&cli.command)
-        && let Err(error) = home.create()
-    {
-        tracing::debug!(%error, "cannot create the home folder");
-    }
-    let outcome = run_command(out, &home, cli.command);
-    // A home folder that never gets a model, such as a wallet's, keeps its defaults too.
-    if let Err(error) = home.record_defaults() {
-        out.note(&error.to_string());
-    }
-    outcome
+    run_command(out, &home, cli.command)
 }
 
 /// Runs one command.

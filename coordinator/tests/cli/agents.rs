@@ -1,7 +1,7 @@
-//! Tests replies with reasoning, strict tools and an output schema through `serve`, its audits, and
-//! the verifiers of this release and of 0.2.0.
+//! Tests replies with reasoning, strict tools and an output schema through `serve`, its audits and
+//! `verify`.
 
-use crate::endpoint::{Server, download};
+use crate::endpoint::Server;
 use crate::receipts::{
     CHAT, RESPONSES, assert_fails, auditor_check, exchange, operator_audit, save, sign_envelope,
     with,
@@ -13,7 +13,6 @@ use crate::toy::{Snapshot, TestHome};
 use crate::upstream::audit;
 use obelysk_endpoint::log;
 use serde_json::{Value, json};
-use std::process::Command;
 use std::sync::LazyLock;
 
 /// Returns a home in which the scripted model is `tiny`.
@@ -101,10 +100,6 @@ fn assert_is_audited_and_verified(home: &TestHome) {
         let saved = serde_json::from_str(line).unwrap();
         assert_eq!(warnings(home, &saved), [""; 0], "{line}");
     }
-}
-
-fn released_proof(server: &Server, saved: &Value) -> Value {
-    server.wait_for_proof(saved["response"]["id"].as_str().unwrap())
 }
 
 #[test]
@@ -207,99 +202,13 @@ fn a_server_that_does_not_obey_a_strict_tool_gets_a_warning() {
     );
 }
 
-/// Verifies each exchange with the npm package of a release's commit, which asks the
-/// server for proofs. Returns for each whether it is constrained, or else the error. Returns `None`
-/// if that package or Node is missing.
-pub fn verify_as_released(
-    commit: &str,
-    home: &TestHome,
-    server: &Server,
-    saved: &[Value],
-) -> Option<Value> {
-    const SCRIPT: &str = r#"
-        import { verifyResponse } from "./node.js";
-        const [saved, server] = JSON.parse(process.argv[1]);
-        const verdicts = [];
-        for (const { request, response } of saved) {
-            const verdict = verifyResponse(request, response, response.obelysk.model_id, { server });
-            verdicts.push(await verdict.then(({ choices }) => choices[0].constrained, String));
-        }
-        console.log(JSON.stringify(verdicts));"#;
-    for file in [
-        "package.json",
-        "node.js",
-        "index.js",
-        "obelysk_text.wasm",
-        "obelysk_verify.wasm",
-    ] {
-        let object = format!("{commit}:protocol/bindings/npm/{file}");
-        let mut git = Command::new("git");
-        git.current_dir(golden_path("")).args(["show", &object]);
-        let shown = git.output().ok().filter(|shown| shown.status.success())?;
-        home.write(file, &shown.stdout);
-    }
-    let input = json!([saved, format!("http://{}/v1", server.address)]).to_string();
-    let mut node = Command::new("node");
-    node.current_dir(home.path(""));
-    let output = node
-        .args(["--input-type=module", "-e", SCRIPT, &input])
-        .output()
-        .ok()?;
-    assert!(output.status.success(), "{output:?}");
-    Some(serde_json::from_slice(&output.stdout).unwrap())
-}
-
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
-fn released_verifiers_accept_the_answers_that_their_release_gives_too() {
-    let home = scripted_home();
-    let server = Server::start(&home, &[]);
-    let saved = [
-        ask("S", json!({ "response_format": rate() })),
-        ask("T", json!({ "tools": tools(4), "tool_choice": "required" })),
-        ask("T", json!({ "tools": tools(9) })),
-        ask("G", json!({ "tools": tools(9) })),
-    ]
-    .map(|request| exchange(&server, CHAT, &request));
-    // The second and the last answer have the same masks in both grammars. The third has none in its
-    // released proof, but its strict tool allows all its tokens.
-    let codes: [&[&str]; 4] = [&["grammar_1"], &[], &[], &[]];
-    for (saved, codes) in saved.iter().zip(codes) {
-        let proof = released_proof(&server, saved);
-        let url = proof["file_url"].as_str().expect("a released proof");
-        download(&server, url, &home.path("p.obk"));
-        assert_eq!(warnings(&home, saved), codes, "{saved}");
-    }
-    // The same answer also has a proof of grammar 2.
-    fetch(&home, &server, &saved[0]["response"]);
-    assert_eq!(warnings(&home, &saved[0]), [""; 0]);
-    match verify_as_released("c9cbc35e", &home, &server, &saved) {
-        Some(constrained) => assert_eq!(constrained, json!([true, true, false, false])),
-        None => println!("SKIPPED: the verifier of 0.2.0 needs Node, git and the commit c9cbc35e"),
-    }
-
-    // That release would have written `3` for `3e-4`, and would have paid 5 euros.
-    for request in [
-        ask("E", json!({ "response_format": rate() })),
-        ask("T", json!({ "tools": tools(4) })),
-    ] {
-        let saved = exchange(&server, CHAT, &request);
-        assert_eq!(released_proof(&server, &saved)["state"], "failed");
-        fetch(&home, &server, &saved["response"]);
-        assert_eq!(warnings(&home, &saved), [""; 0]);
-    }
-}
-
-#[test]
-#[ignore = "long: generates up to the limit on masks"]
-fn an_answer_ends_at_the_limit_on_masks_and_a_hostile_schema_is_refused() {
+#[ignore = "long: generates a thousand masks"]
+fn a_long_answer_has_masks_and_a_hostile_schema_is_refused() {
     let home = scripted_home();
     let server = Server::start(&home, &["--prove", "none", "--max-tokens", "2048"]);
     let text = json_format(&json!({ "type": "string" }));
-    let long = exchange(&server, CHAT, &ask("L", json!({ "response_format": text })));
-    assert_eq!(parts(&long["response"])[3], "length");
-    assert_eq!(long["response"]["usage"]["completion_tokens"], 1024);
-    let longer = json!({ "response_format": text, "max_tokens": 1030, "oldest_verifier": "0.2.2" });
+    let longer = json!({ "response_format": text, "max_tokens": 1030 });
     let longer = exchange(&server, CHAT, &ask("L", longer));
     assert_eq!(longer["response"]["usage"]["completion_tokens"], 1030);
 
@@ -310,12 +219,10 @@ fn an_answer_ends_at_the_limit_on_masks_and_a_hostile_schema_is_refused() {
         let refusal = server.post(CHAT, &[], &request);
         assert_eq!(refusal.status, 400, "{}", refusal.body);
         assert_eq!(refusal.json()["error"]["param"], "response_format");
-        // Every release answers a request whose strict tool it cannot obey.
         let mut tools = tools(4);
         tools[0]["function"]["parameters"] = record("euros", &schema);
-        let saved = exchange(&server, CHAT, &ask("G", json!({ "tools": tools })));
-        let ignored = &saved["response"]["obelysk"]["ignored"];
-        assert_eq!(*ignored, json!(["tools.strict", "tools[0].strict"]));
+        let refusal = server.post(CHAT, &[], &ask("G", json!({ "tools": tools })));
+        assert_eq!(refusal.json()["error"]["param"], "tools[0].strict");
     }
 }
 

@@ -200,12 +200,7 @@ fn a_machine_is_measured_beside_its_estimates_and_leaves_only_a_report() {
     assert_eq!(file, report);
     let entries = std::fs::read_dir(home.path("home")).unwrap().flatten();
     let names: Vec<_> = entries.map(|entry| entry.file_name()).collect();
-    assert!(
-        names
-            .iter()
-            .all(|it| it == "cache" || it == "defaults.json"),
-        "{names:?}"
-    );
+    assert!(names.iter().all(|it| it == "cache"), "{names:?}");
 
     for (options, cause) in [
         ("--prompt-tokens 4000", "lower --prompt-tokens"),

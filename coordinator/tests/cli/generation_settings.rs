@@ -3,6 +3,7 @@
 
 use crate::checkpoint_server::CheckpointServer;
 use crate::cluster_register::isolate_environment;
+use crate::endpoint::Server;
 use crate::registering::{model_id, overwrite_tensor, register};
 use crate::toy::{RunOutput, TestHome};
 use crate::verdicts::edit_json;
@@ -27,10 +28,11 @@ fn run(home: &TestHome, line: &str) -> RunOutput {
     home.run(&line.split(' ').collect::<Vec<_>>())
 }
 
-fn with_defaults(home: &TestHome, release: &str, line: &str) -> RunOutput {
-    let mut command = home.command(&line.split(' ').collect::<Vec<_>>());
-    let output = command.env("OBELYSK_DEFAULTS", release).output();
-    output.unwrap().into()
+/// Registers `float` as `old`, as the releases before 0.2.2 did, and returns its id.
+fn register_misread(home: &TestHome) -> String {
+    let folder = crate::registering::register_with_recipe(home, "0.2.0");
+    std::fs::rename(folder, home.path("home/models/old")).unwrap();
+    model_id(&run(home, "model show old --json").expect(0))
 }
 
 /// Returns the completion of the one sequence that a command has generated.
@@ -90,19 +92,16 @@ fn suppressed_tokens_are_never_generated_and_the_earlier_id_stays_usable() {
     assert!(!checked.stdout.contains("generation settings"));
 
     // An earlier recipe gives the earlier function, and the name then keeps it.
-    let earlier = with_defaults(&home, "0.2.1", "model register float --json --name old").expect(0);
+    let earlier = register_misread(&home);
     let again = register(&home, "old", &[]).expect(0);
-    assert_eq!(model_id(&again), model_id(&earlier));
+    assert_eq!(model_id(&again), earlier);
     assert!(again.stderr.contains("--replace"), "{}", again.stderr);
     let prove = "prove --prompt Hi --max-tokens 1 --json --out old.obk --model old";
     assert_eq!(completion(run(&home, prove)), [token]);
     let checked = run(&home, "model check old --source float").expect(0);
     assert!(checked.stdout.contains("generation settings"));
     run(&home, "verify old.obk --model new").expect(1);
-    let pinned = format!(
-        "verify old.obk --model new --model-id {}",
-        model_id(&earlier)
-    );
+    let pinned = format!("verify old.obk --model new --model-id {}", earlier);
     run(&home, &pinned).expect(0);
 }
 
@@ -112,7 +111,8 @@ fn an_end_token_and_a_template_that_only_other_files_have_are_obeyed() {
     set_settings(&home, &json!({ "eos_token_id": 4 }));
     move_template(&home);
     register(&home, "new", &[]).expect(0);
-    with_defaults(&home, "0.2.1", "model register float --name old").expect(0);
+    register_misread(&home);
+    register(&home, "old", &[]).expect(0);
     let eos = u64::from(tiny::EOS);
     let generate = format!("generate --prompt Hi --max-tokens 2 --logit-bias {eos}=100 --json");
     assert_eq!(
@@ -128,33 +128,47 @@ fn an_end_token_and_a_template_that_only_other_files_have_are_obeyed() {
     for name in ["new", "old"] {
         run(&home, &format!("model check {name} --source float")).expect(0);
     }
+
+    let line = "serve --json --port 0 --prove none --model new --model old";
+    let server = Server::spawn(&mut home.command(&line.split(' ').collect::<Vec<_>>()));
+    let ask = |model: &str| {
+        let request = json!({ "model": model, "prompt": "Hi", "max_tokens": 1 });
+        server.post("/v1/completions", &[], &request)
+    };
+    assert_eq!(ask("new").status, 200);
+    let refusal = ask("old");
+    assert_eq!(refusal.status, 409);
+    assert!(
+        refusal.body.contains("--name old --replace"),
+        "{}",
+        refusal.body
+    );
 }
 
 #[test]
 #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
-fn a_published_model_that_was_misread_verifies_under_either_recipe() {
+fn a_stored_proof_of_a_misread_model_verifies_by_its_published_name() {
     let publisher = checkpoint();
     move_template(&publisher);
     let hub = CheckpointServer::start(&publisher.path("float"));
-    let homes = [TestHome::empty(), TestHome::empty()];
-    let run = |index: usize, line: &str| -> RunOutput {
+    let home = TestHome::empty();
+    let run_with_hub = |line: &str| -> RunOutput {
         let args: Vec<&str> = line.split(' ').chain(["--model", "hf:org/tiny"]).collect();
-        let mut command = isolate_environment(homes[index].command(&args));
-        command.env("OBELYSK_DEFAULTS", ["0.2.1", "0.2.2"][index]);
-        let output = command.env("HF_ENDPOINT", hub.url()).output();
-        RunOutput::from(output.unwrap()).expect(0)
+        let mut command = isolate_environment(home.command(&args));
+        RunOutput::from(command.env("HF_ENDPOINT", hub.url()).output().unwrap()).expect(0)
     };
-    run(0, "prove --prompt Hi --max-tokens 1 --out own.obk");
     // This needs the download to have `chat_template.json`.
-    run(1, "prove --chat --prompt Hi --max-tokens 1 --out own.obk");
-    for (verifier, prover, recipe) in [(1, 0, "0.2.0"), (0, 1, "0.2.2")] {
-        homes[verifier].write("other.obk", &homes[prover].read("own.obk"));
-        let notes = run(verifier, "verify other.obk").stderr;
-        assert!(
-            notes.contains(&format!("recipe of release {recipe}")),
-            "{notes}"
-        );
-    }
+    run_with_hub("prove --chat --prompt Hi --max-tokens 1 --out own.obk");
+    std::fs::create_dir_all(publisher.path("home/models")).unwrap();
+    register_misread(&publisher);
+    run(
+        &publisher,
+        "prove --prompt Hi --max-tokens 1 --out old.obk --model old",
+    )
+    .expect(0);
+    home.write("old.obk", &publisher.read("old.obk"));
+    let notes = run_with_hub("verify old.obk").stderr;
+    assert!(notes.contains("recipe of release 0.2.0"), "{notes}");
 }
 
 #[test]

@@ -21,10 +21,9 @@ fn id_of(preset: &str, release: &str) -> &'static str {
 }
 
 /// Verifies `p.obk` with a hub that has no models.
-fn verify(home: &TestHome, defaults: &str, options: &[&str]) -> RunOutput {
+fn verify(home: &TestHome, options: &[&str]) -> RunOutput {
     let hub = MockServer::start(|_| Response::new(404, ""));
     home.command(&[&["verify", "p.obk", "--json", "--model"], options].concat())
-        .env("OBELYSK_DEFAULTS", defaults)
         .env("HF_ENDPOINT", hub.url())
         .env("HF_HUB_CACHE", home.path("hub"))
         .output()
@@ -40,7 +39,7 @@ fn every_known_id_is_that_of_its_shipped_registration() {
         let commit = known.source.split_once('@').map(|(_, commit)| commit.len());
         assert!(commit == Some(40) || known.source == "pocket", "{known:?}");
         let is_proved = known.model_id == id_of("pocket", "0.2.0");
-        let output = verify(&home, "", &[known.preset, "--model-id", known.model_id]);
+        let output = verify(&home, &[known.preset, "--model-id", known.model_id]);
         let verdict = output.expect((!is_proved).into()).json();
         assert_eq!(verdict["model_id"], known.model_id);
     }
@@ -60,16 +59,10 @@ fn a_preset_verifies_with_its_texts_and_without_being_registered() {
     let home = new_machine();
     let honest = ["pocket", "--prompt", "In the", "--completion", " four"];
     assert_eq!(
-        verify(&home, "", &honest).expect(0).json()["warnings"],
+        verify(&home, &honest).expect(0).json()["warnings"],
         json!([])
     );
-    verify(&home, "", &["pocket", "--prompt", "In a"]).expect(1);
-    let other_default = verify(&home, "7ca264fa", &honest).expect(0);
-    assert!(
-        other_default
-            .stdout
-            .contains("the prover chose between them")
-    );
+    verify(&home, &["pocket", "--prompt", "In a"]).expect(1);
 
     // Neither a changed cache nor a folder that is named like the id replaces the model.
     let id = id_of("pocket", "0.2.0");
@@ -78,7 +71,7 @@ fn a_preset_verifies_with_its_texts_and_without_being_registered() {
         let other = home.read(&format!("{id}/{file}"));
         home.write(&format!("home/cache/known/{id}/pocket/{file}"), &other);
     }
-    verify(&home, "", &[id, "--prompt", "In the"]).expect(0);
+    verify(&home, &[id, "--prompt", "In the"]).expect(0);
 
     let sdk = obelysk_sdk::Home::at(home.path("home")).unwrap();
     let model = sdk.open_for_verifying("pocket").unwrap();
@@ -97,7 +90,7 @@ fn a_preset_verifies_with_its_texts_and_without_being_registered() {
 fn a_known_id_of_one_preset_does_not_pass_for_another() {
     let home = new_machine();
     let pocket = id_of("pocket", "0.2.0");
-    let output = verify(&home, "", &["smollm2", "--model-id", pocket]);
+    let output = verify(&home, &["smollm2", "--model-id", pocket]);
     assert_ne!(output.code, Some(0));
     assert!(
         output.stderr.contains("no known id of `smollm2`"),
@@ -111,7 +104,7 @@ fn a_tokenizer_that_the_id_does_not_cover_is_not_used() {
     let home = new_machine();
     let download = home.path("home/cache/hf-HuggingFaceTB--SmolLM2-135M-Instruct");
     copy_private_folder(&golden_path("74861ab/home/models/drawn"), &download);
-    let output = verify(&home, "", &[id_of("smollm2", "0.2.0"), "--prompt", "Hi"]).expect(2);
+    let output = verify(&home, &[id_of("smollm2", "0.2.0"), "--prompt", "Hi"]).expect(2);
     assert!(
         output
             .stderr
@@ -140,7 +133,7 @@ fn a_long_text_of_smollm2_has_a_cost_on_chain_and_too_much_noise_has_no_key() {
     let home = new_machine();
     // This rejects the proof of another model, but unpacks the registration.
     let id = id_of("smollm2", "0.2.0");
-    verify(&home, "", &["smollm2", "--model-id", id]).expect(1);
+    verify(&home, &["smollm2", "--model-id", id]).expect(1);
     let model = home
         .path(&format!("home/cache/known/{id}/smollm2"))
         .display()

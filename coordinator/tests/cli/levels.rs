@@ -1,15 +1,13 @@
-//! Tests the levels of `serve --oldest-verifier`, and what the newest one obeys: all options together
-//! with constraints, and a default sampling.
+//! Tests that `serve` obeys all options together with constraints, and a default sampling.
 
-use crate::agents::{ask, parts, rate, scripted_home, tools, verify_as_released, warnings};
+use crate::agents::{ask, parts, rate, scripted_home, tools, warnings};
 use crate::endpoint::Server;
-use crate::journeys::cluster::wait_until;
 use crate::receipts::{
     CHAT, RESPONSES, assert_fails, auditor_check, exchange, operator_audit, save, sign_envelope,
     with,
 };
 use crate::structured::{fetch, verify};
-use crate::toy::{RunOutput, TestHome, folder_contents};
+use crate::toy::{RunOutput, TestHome};
 use crate::upstream::audit;
 use serde_json::{Value, json};
 
@@ -49,12 +47,11 @@ fn prove_in_audit(home: &TestHome) -> Value {
 fn all_options_and_strict_tools_are_obeyed_together_and_no_other_request_fits() {
     let home = scripted_home();
     let server = Server::start(&home, &[]);
-    // Earlier releases refuse these three, so the request gets the newest level by itself.
-    let refused_before = json!({
+    let penalties = json!({
         "presence_penalty": 0.1, "frequency_penalty": 0.1, "logit_bias": { "7": -100 },
     });
     let fields = with(
-        &with(&options(), refused_before),
+        &with(&options(), penalties),
         json!({ "tools": tools(4), "logprobs": true }),
     );
     let saved = exchange(&server, CHAT, &ask("T", fields));
@@ -92,10 +89,7 @@ fn all_options_and_strict_tools_are_obeyed_together_and_no_other_request_fits() 
 
     for (fields, param) in [
         (json!({ "logit_bias": { "99999": 1 } }), "logit_bias"),
-        (
-            json!({ "presence_penalty": 1, "oldest_verifier": "0.2.1" }),
-            "presence_penalty",
-        ),
+        (json!({ "oldest_verifier": "0.2.1" }), "oldest_verifier"),
         (json!({ "oldest_verifier": "0.3.0" }), "oldest_verifier"),
         (
             json!({ "model": "misspelt", "presence_penalty": 1 }),
@@ -110,11 +104,7 @@ fn all_options_and_strict_tools_are_obeyed_together_and_no_other_request_fits() 
 #[test]
 fn every_api_is_audited_with_its_options_and_a_bias_needs_a_receipt() {
     let home = scripted_home();
-    let mut command = home.command(&["serve", "--json", "--model", "tiny", "--port", "0"]);
-    command
-        .args(["--prove", "none"])
-        .env("OBELYSK_OLDEST_VERIFIER", "0.2.2");
-    let server = Server::spawn(&mut command);
+    let server = Server::start(&home, &["--prove", "none"]);
     // The bias dictates this greedy answer, whose seed a recorder has added.
     let dictated = json!({
         "model": "tiny", "prompt": "G", "max_tokens": 2, "seed": 9, "logit_bias": { "70": 100 },
@@ -214,119 +204,11 @@ fn a_biased_proof_is_no_conversation_for_a_request_without_the_bias() {
 }
 
 #[test]
-fn the_default_level_answers_as_release_0_2_1_unless_a_request_names_another() {
-    let home = scripted_home();
-    let server = Server::start(&home, &[]);
-    let about = &server.get("/v1/models/tiny", &[]).json()["obelysk"];
-    assert_eq!(about["oldest_verifier"], "0.2.1");
-    assert_eq!(about["verifier_levels"], json!(["0.2.0", "0.2.1", "0.2.2"]));
-    let fields = json!({ "tools": tools(4), "guided_regex": "a" });
-    let request = ask("G", with(&fields, options()));
-    let saved = exchange(&server, CHAT, &request);
-    let claims = saved["response"]["obelysk"].as_object().unwrap();
-    let ignored = [
-        "guided_regex",
-        "min_p",
-        "repetition_penalty",
-        "tools.strict",
-    ];
-    assert_eq!(claims["ignored"], json!(ignored));
-    let released_keys =
-        "ignored model_id proofs receipt sampling seed temperature top_k top_p version";
-    assert!(
-        claims
-            .keys()
-            .all(|key| released_keys.split(' ').any(|it| it == key)),
-        "{claims:?}"
-    );
-    assert!(claims["receipt"].get("oldest_verifier").is_none());
-    fetch(&home, &server, &saved["response"]);
-    assert_eq!(warnings(&home, &saved), ["ignored_parameter"]);
-    match verify_as_released("d9c75eaa", &home, &server, std::slice::from_ref(&saved)) {
-        Some(constrained) => assert_eq!(constrained, json!([false])),
-        None => println!("SKIPPED: the verifier of 0.2.1 needs Node, git and the commit d9c75eaa"),
-    }
-
-    // A server must not answer like this if the request names a higher level.
-    let named = requested_with(&saved, json!({ "oldest_verifier": "0.2.2" }));
-    assert_fails(
-        verify_saved(&home, &named),
-        "needs the `oldest_verifier` 0.2.2",
-    );
-    save(&home, [&sign_envelope(&home, named.clone())]);
-    assert!(
-        operator_audit(&home, &[])
-            .expect(1)
-            .stdout
-            .contains("another `oldest_verifier`")
-    );
-    let obeyed = &exchange(
-        &server,
-        CHAT,
-        &with(&named["request"], json!({ "tools": null })),
-    )["response"];
-    assert_eq!(parts(obeyed)[1], "a");
-    assert_eq!(obeyed["obelysk"]["ignored"], json!([]));
-}
-
-#[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
-fn level_0_2_0_has_grammar_1_and_fills_the_folder_of_proofs() {
-    let home = scripted_home();
-    home.write(
-        "serve.toml",
-        b"oldest_verifier = '0.2.0'\nbatch_wait_s = 0\n",
-    );
-    let server = Server::start(&home, &["--config", "serve.toml"]);
-    // Grammar 2 would allow `3e-4`, and would keep the model from paying 5 euros.
-    let saved = [
-        ask("E", json!({ "response_format": rate() })),
-        ask("T", json!({ "tools": tools(4) })),
-    ]
-    .map(|request| exchange(&server, CHAT, &request));
-    let rate_of_grammar_1 = parts(&saved[0]["response"])[1].to_string();
-    assert!(rate_of_grammar_1.contains("333"), "{rate_of_grammar_1}");
-    assert_eq!(parts(&saved[1]["response"])[2], "{\"euros\": 5}");
-    assert_eq!(
-        saved[1]["response"]["obelysk"]["ignored"],
-        json!(["tools.strict"])
-    );
-    wait_until("both answers have their own proofs", || {
-        let files = folder_contents(&home.path("home/serve/proofs"));
-        let proofs = files.iter().filter(|(name, _)| name.ends_with(".obk"));
-        (proofs.count() == 2).then_some(())
-    });
-    match verify_as_released("c9cbc35e", &home, &server, &saved) {
-        Some(constrained) => assert_eq!(constrained, json!([true, false])),
-        None => println!("SKIPPED: the verifier of 0.2.0 needs Node, git and the commit c9cbc35e"),
-    }
-    fetch(&home, &server, &saved[0]["response"]);
-    assert_eq!(warnings(&home, &saved[0]), ["grammar_1"]);
-    save(&home, &saved);
-    operator_audit(&home, &[]).expect(0);
-
-    // That release refuses a schema beside `stop`, so no client of it relies on the answer.
-    let stopped = ask(
-        "E",
-        json!({ "response_format": rate(), "stop": "!", "prove": false }),
-    );
-    assert_eq!(
-        parts(&exchange(&server, CHAT, &stopped)["response"])[1],
-        "{\"rate\": 3e-4}"
-    );
-    let named = with(&stopped, json!({ "oldest_verifier": "0.2.0" }));
-    assert_eq!(
-        server.post(CHAT, &[], &named).json()["error"]["param"],
-        "response_format"
-    );
-}
-
-#[test]
 fn a_default_sampling_is_named_and_warned_of_unless_it_is_expected() {
     let home = scripted_home();
     let list = "temperature=0.1,top_p=0.5";
     let server = Server::start(&home, &["--prove", "none", "--default-sampling", list]);
-    let request = ask("G", json!({ "seed": 5, "oldest_verifier": "0.2.2" }));
+    let request = ask("G", json!({ "seed": 5 }));
     let saved = exchange(&server, CHAT, &request);
     let claims = &saved["response"]["obelysk"];
     assert_eq!(
@@ -337,17 +219,13 @@ fn a_default_sampling_is_named_and_warned_of_unless_it_is_expected() {
         (&claims["seed"], &claims["top_p"]),
         (&json!(5), &json!(0.5))
     );
-    // Earlier verifiers would reject it, and a request with a temperature gets what it says.
-    for fields in [
-        json!({ "oldest_verifier": null }),
-        json!({ "temperature": 0 }),
-    ] {
-        let claims = &exchange(&server, CHAT, &with(&request, fields))["response"]["obelysk"];
-        assert_eq!(
-            (&claims["sampling"], &claims["default_sampling"]),
-            (&json!("greedy"), &Value::Null)
-        );
-    }
+    // A request with a temperature gets what it says.
+    let greedy = exchange(&server, CHAT, &with(&request, json!({ "temperature": 0 })));
+    let claims = &greedy["response"]["obelysk"];
+    assert_eq!(
+        (&claims["sampling"], &claims["default_sampling"]),
+        (&json!("greedy"), &Value::Null)
+    );
 
     save(&home, [&saved]);
     assert!(

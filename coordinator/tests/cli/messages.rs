@@ -19,7 +19,7 @@ fn messages_have_receipts_that_pass_an_audit() {
     register_model_that_says(&home, &format!("<think>Hm.</think> So. {call}"));
     let line = "serve --json --model tools --listen 127.0.0.1:0 --prove none";
     let mut command = home.command(&line.split(' ').collect::<Vec<_>>());
-    let server = Server::spawn(command.env("OBELYSK_DEFAULTS", "0.2.0"));
+    let server = Server::spawn(&mut command);
     let tools = json!([{ "name": "H", "input_schema": { "type": "object" } }]);
     let request = with(&request("tools"), json!({ "tools": tools }));
 

@@ -5,20 +5,10 @@ use crate::endpoint::Server;
 use crate::receipts::{
     CHAT, RESPONSES, assert_changes_are_rejected, exchange, operator_audit, save, with,
 };
-use crate::toy::TestHome;
 use crate::upstream::decoder_home;
 use serde_json::{Value, json};
 
 const CALL: &str = r#"<tool_call>{"name": "H", "arguments": {}}</tool_call>"#;
-
-/// Starts a server with the defaults of a release.
-fn serve(home: &TestHome, release: &str) -> Server {
-    let line = "serve --json --model tools --listen 127.0.0.1:0 --prove none";
-    Server::spawn(
-        home.command(&line.split(' ').collect::<Vec<_>>())
-            .env("OBELYSK_DEFAULTS", release),
-    )
-}
 
 #[test]
 fn reasoning_has_its_own_fields_which_receipts_and_audits_cover() {
@@ -34,20 +24,15 @@ fn reasoning_has_its_own_fields_which_receipts_and_audits_cover() {
         json!({ "model": "tools", "input": "i", "max_output_tokens": 1, "tools": [function] });
     let message = |saved: &Value| saved["response"]["choices"][0]["message"].clone();
 
-    let inline = exchange(&serve(&home, "7ca264fa"), CHAT, &chat);
-    assert_eq!(
-        message(&inline)["content"],
-        format!("<think>{thought}</think> So.")
-    );
-    assert_eq!(message(&inline)["reasoning"], Value::Null);
-
-    let server = serve(&home, "0.2.0");
+    let line = "serve --json --model tools --listen 127.0.0.1:0 --prove none";
+    let server = Server::spawn(&mut home.command(&line.split(' ').collect::<Vec<_>>()));
     let separate = exchange(&server, CHAT, &chat);
     assert_eq!(message(&separate)["content"], "So.");
     assert_eq!(message(&separate)["reasoning_content"], thought);
-    for saved in [&inline, &separate] {
-        assert_eq!(message(saved)["tool_calls"].as_array().unwrap().len(), 1);
-    }
+    assert_eq!(
+        message(&separate)["tool_calls"].as_array().unwrap().len(),
+        1
+    );
     let items = exchange(&server, RESPONSES, &responses);
     let response = items["response"].clone();
     let output = &response["output"];
@@ -63,7 +48,7 @@ fn reasoning_has_its_own_fields_which_receipts_and_audits_cover() {
 
     let result =
         json!({ "type": "function_call_output", "call_id": output[2]["call_id"], "output": "1" });
-    let mut saved = vec![inline, separate, items];
+    let mut saved = vec![separate, items];
     for (route, request, fields) in [
         (CHAT, &chat, json!({ "stream": true, "max_tokens": 2 })),
         (CHAT, &chat, json!({ "tool_choice": "required" })),
@@ -90,5 +75,5 @@ fn reasoning_has_its_own_fields_which_receipts_and_audits_cover() {
     let verdict = operator_audit(&home, &["--model", "tools"]).expect(0);
     assert_eq!(verdict.json()["receipts"], saved.len());
     assert!(!verdict.stdout.contains("differs"), "{}", verdict.stdout);
-    assert_changes_are_rejected(&home, &saved[..6]);
+    assert_changes_are_rejected(&home, &saved[..5]);
 }

@@ -591,3 +591,14 @@ fn layer_features_give_way_to_int8_or_are_refused_with_the_cause() {
         );
     }
 }
+
+/// Registers the checkpoint `float` as a release did, and returns the new model's folder in the cache.
+pub fn register_with_recipe(home: &TestHome, release: &str) -> std::path::PathBuf {
+    use obelysk_runtime::models::{defaults::Defaults, home::HomeFolder};
+    use obelysk_runtime::{host::LogHost, register};
+    let cache = HomeFolder::find(Some(home.path("home"))).unwrap();
+    let cache = cache.recipe_cache(&Defaults::named(release).unwrap());
+    let options = register::RegisterOptions::default();
+    let model = register::register(&LogHost, &cache, &home.path("float"), "earlier", &options);
+    model.unwrap().path
+}

@@ -52,9 +52,6 @@ spec:
           env:
             - name: OBELYSK_HOME
               value: /var/lib/obelysk
-            # The mount of the models would make this home folder look like an earlier release's.
-            - name: OBELYSK_DEFAULTS
-              value: 0.2.0
             # For gated models.
             - name: HF_TOKEN
               valueFrom:

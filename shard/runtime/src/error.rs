@@ -2,7 +2,6 @@
 //! the command line spells them.
 
 use crate::host::format_bytes;
-use crate::models::defaults;
 use crate::models::home::MAX_NAME_LEN;
 use crate::text::prompts::MAX_MESSAGES;
 use obelysk_gates::GateError;
@@ -77,9 +76,6 @@ pub enum Error {
     /// Neither the caller nor the environment names a home folder.
     #[error("cannot determine the home folder; set OBELYSK_HOME or pass --home DIR")]
     NoHome,
-    /// This value of `OBELYSK_DEFAULTS`, or this file of the home folder, names no known release.
-    #[error("{} names no release whose defaults are known; set {} to {}", .0, defaults::VARIABLE, defaults::release_names())]
-    UnknownDefaults(String),
     /// This model folder is enough for verifying, but not for generating or proving.
     #[error("{} has the model's registration but not its weights: run this on a machine that has them, or give --coordinator if a cluster does", .0.display())]
     NoWeights(PathBuf),
@@ -391,6 +387,9 @@ pub enum RequestError {
     /// The model has no chat template.
     #[error("the model has no chat template: {TEMPLATE_REMEDY}")]
     NoChatTemplate,
+    /// The chat template would not give the model all of a conversation, or not as text.
+    #[error(transparent)]
+    Conversation(obelysk_response::reply::RequestError),
     /// The model's chat template cannot be loaded.
     #[error("there is no chat template that can be used: {0}; or {TEMPLATE_REMEDY}")]
     ChatTemplate(ModelFileError),

@@ -1,4 +1,4 @@
-"""Compares the installed Python, C and Node packages with every release's snapshots. `protocol/bindings/test` runs it.
+"""Compares the installed Python, C and Node packages with their snapshots. `protocol/bindings/test` runs it.
 
 Argument: a copy of `node.mjs` in a folder where `@obelysk/verify` is installed. C_LIBRARY names the shared library.
 """
@@ -9,24 +9,14 @@ from pathlib import Path
 
 import surfaces
 
-RELEASES = Path(__file__).resolve().parents[1] / "releases"
+SNAPSHOTS = Path(__file__).resolve().parents[1] / "snapshots"
 
 
 def missing_lines(name: str, current: set[str]) -> list[str]:
-    """Returns what the snapshots with this name list and `current` lacks. First writes that of a release being frozen."""
-    if release := os.environ.get("OBELYSK_FREEZE"):
-        if (RELEASES / release / "SHA256SUMS").exists():
-            sys.exit(f"{release} is frozen already")
-        (RELEASES / release / name).write_text("".join(f"{line}\n" for line in sorted(current)))
-    snapshots = sorted(RELEASES.glob(f"*/{name}"))
-    if not snapshots:
-        sys.exit(f"no release has {name}")
-    return [
-        f"{file.parent.name}/{name}: {line}"
-        for file in snapshots
-        for line in file.read_text().splitlines()
-        if line not in current
-    ]
+    """Returns what the snapshot with this name lists and `current` lacks."""
+    if "OBELYSK_UPDATE_SNAPSHOTS" in os.environ:
+        (SNAPSHOTS / name).write_text("".join(f"{line}\n" for line in sorted(current)))
+    return [f"{name}: {line}" for line in (SNAPSHOTS / name).read_text().splitlines() if line not in current]
 
 
 def main() -> None:

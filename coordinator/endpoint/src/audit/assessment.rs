@@ -306,6 +306,7 @@ fn text_warnings(answers: &[AssessedAnswer]) -> Warnings {
              differ from the one that the model meant",
         ),
         in_dialect(Some(SKIPPED_REASONING)),
+        in_dialect(Dialect::Unnamed.warning()),
         in_dialect(Dialect::InlineReasoning.warning()),
         in_dialect(Dialect::ConcatenatedParts.warning()),
         (

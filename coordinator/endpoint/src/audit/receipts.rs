@@ -179,7 +179,7 @@ impl Reading {
         // Every earlier release makes the model skip its reasoning before JSON.
         if self.has_earlier_prompt {
             prompt.skip_reasoning();
-        } else if (self.is_released || self.dialect != Dialect::Current)
+        } else if (self.is_released || !self.dialect.separates_reasoning())
             && prompt.skip_reasoning()
             && !model.gives_tokens(&prompt, line, body)
         {

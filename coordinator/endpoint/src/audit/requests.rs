@@ -618,9 +618,11 @@ fn parse_request(text: &[u8], body: &Value) -> Result<Option<RecordedRequest>, I
     let others = [Abilities::ALL, without_new_options, without_options]
         .into_iter()
         .filter_map(|abilities| read(VerifierLevel::NEWEST, abilities).ok());
+    let message = as_message.flatten();
     let read_message =
-        |text: Vec<u8>| read_request(kind, &text, RequestRules::default(), |_| Abilities::ALL).ok();
-    let others = others.chain(as_message.flatten().and_then(read_message));
+        |rules| read_request(kind, message.as_ref()?, rules, |_| Abilities::ALL).ok();
+    let all_rules = [RequestRules::default(), RequestRules::SERVED];
+    let others = others.chain(all_rules.into_iter().filter_map(read_message));
     let differs = |other: &Request| {
         other.decoding != request.decoding
             || other.has_strict_tools != request.has_strict_tools

@@ -322,6 +322,15 @@ impl AuditedModel {
         line: &Line,
         body: &Body,
     ) -> Option<EarlierPrompt> {
+        let newest = |dialect| parse_at(Kind::Chat, original, dialect, VerifierLevel::NEWEST);
+        if let Some((named, prompt)) = newest(Dialect::Current).zip(newest(Dialect::Unnamed))
+            && named != prompt
+            && self.gives_tokens(&prompt, line, body)
+            && !self.gives_tokens(&named, line, body)
+        {
+            let warning = Dialect::Unnamed.warning()?;
+            return Some(EarlierPrompt { prompt, warning });
+        }
         let usual = parse_prompt(Kind::Chat, original, Dialect::Current)?;
         let in_dialect = |dialect: Dialect| {
             let mut prompt = parse_prompt(Kind::Chat, original, dialect)?;

@@ -41,8 +41,6 @@ pub struct QueuedAnswer {
     pub turn: Turn,
     /// Whether it is proved without the batching delay, normally because a client waits.
     pub is_awaited: bool,
-    /// Whether it was generated with another decoding, and may not be the model's under this one.
-    pub is_unchecked: bool,
     pub queued_at: Instant,
     /// Hash of the statement to prove and its owner; equal for duplicate answers.
     digest: Digest,
@@ -82,7 +80,6 @@ impl QueuedAnswer {
             variant: Variant::Released,
             turn: Turn::default(),
             is_awaited: false,
-            is_unchecked: false,
             queued_at: Instant::now(),
             digest,
             failed_attempts: 0,
@@ -95,33 +92,6 @@ impl QueuedAnswer {
     pub fn logged(id: ProofId, model: Digest, line: &Line, whole: WholeBody) -> Self {
         Self::new(id, whole.requester, model, whole.body.ids, line.sequence())
             .with_decoding(whole.decoding)
-    }
-
-    /// Returns the entry for this answer's released proof, if that states something else. An answer
-    /// that no released verifier can check has only one proof.
-    pub fn released(&self) -> Option<Self> {
-        let logged = self.decoding.constraint.as_ref();
-        let logged = logged.filter(|_| !self.decoding.needs_new_verifier())?;
-        let constraint = logged.released();
-        (constraint.as_ref() != Some(logged)).then(|| {
-            let owner = Requester {
-                scope: self.owner.clone(),
-                keeps_checkpoints: self.keeps_checkpoints,
-            };
-            let mut answer = Self::new(self.id, owner, self.model, self.ids.clone(), self.sequence);
-            answer.is_unchecked = true;
-            let mut decoding = self.decoding.clone();
-            decoding.constraint = constraint;
-            answer.with_decoding(decoding)
-        })
-    }
-
-    /// Returns this answer, now known to be the model's under its decoding.
-    pub fn checked(self) -> Self {
-        Self {
-            is_unchecked: false,
-            ..self
-        }
     }
 
     /// Returns this answer with the way in which it was decoded, which its proof then states too.
@@ -180,7 +150,7 @@ impl QueuedAnswer {
     fn is_proved_at_once(&self) -> bool {
         let is_step = self.variant == Variant::Continued && !self.turn.can_join;
         let is_single = is_step || self.variant == Variant::Compressed || !self.has_completion();
-        is_single || self.failed_attempts > 0 || self.is_unchecked
+        is_single || self.failed_attempts > 0
     }
 
     /// Whether it may be one of several sequences in a proof. A turn that waits for the next one

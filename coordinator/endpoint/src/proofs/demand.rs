@@ -187,9 +187,7 @@ impl Proofs {
             };
             record.is_unread &= wanted != Variant::Preferred;
             // A released proof that turns out to be the preferred one needs no prover.
-            let is_settled = wanted == Variant::Preferred
-                && !record.released.is_missing()
-                && answer.released().is_none();
+            let is_settled = wanted == Variant::Preferred && !record.released.is_missing();
             if !is_settled && !self.models.contains(&answer.model) {
                 record.fail_deferred(wanted, unserved_reason(wanted));
             } else if is_settled || has_room {

@@ -77,21 +77,11 @@ impl Inner {
             return;
         };
         let has_other_entry = record.continued == Some(State::Queued);
-        match (answer.released(), wanted) {
-            (_, Variant::Continued) => return self.enqueue_continued(answer),
-            (_, Variant::Compressed) => return self.enqueue_compressed(answer),
-            (Some(released), Variant::Released) => {
-                record.preferred.get_or_insert(State::Deferred);
-                answer = released;
-            }
-            (Some(_), Variant::Preferred) => {
-                if record.released.is_missing() {
-                    record.defer_released();
-                }
-                answer.variant = Variant::Preferred;
-            }
-            (None, Variant::Released) => answer.variant = Variant::Released,
-            (None, Variant::Preferred) => {
+        match wanted {
+            Variant::Continued => return self.enqueue_continued(answer),
+            Variant::Compressed => return self.enqueue_compressed(answer),
+            Variant::Released => answer.variant = Variant::Released,
+            Variant::Preferred => {
                 // The answer's own proof serves as both, unless the answer joins a conversation.
                 record.preferred = None;
                 if !record.released.is_missing() {

@@ -7,7 +7,7 @@ use super::continued::{ContinueError, ContinuedProof};
 use super::lineage::Lineage;
 use super::outcome::{Event, Outcome};
 use super::record::{Progress, StoredProof};
-use super::statement::{has_statement, is_generated, measure_batch, verify_batch_proof};
+use super::statement::{has_statement, measure_batch, verify_batch_proof};
 use super::{Inner, Pause, Proofs, State, Variant, conversation};
 use crate::id::ProofId;
 use crate::model::{Model, ServedModel};
@@ -34,9 +34,6 @@ const CANNOT_CONTINUE: &str = "this server's prover makes no continued proofs";
 /// The reason why an answer has only its continued proof.
 const NEEDS_LINKS: &str = "this server can prove so long a text only in links: use a \
     verifier that keeps checkpoints, which asks for the proof with `continued=true`";
-/// The reason why an answer has no released proof.
-const NEEDS_NEW_VERIFIER: &str = "this answer follows a newer grammar than your verifier knows: \
-    upgrade the verifier, which then asks for the proof with `scope=conversation&grammar=2`";
 /// Initial and maximum backoff after a failure.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 /// Maximum number of entries in the proof cache, at about 100 bytes each.
@@ -162,15 +159,11 @@ pub fn work(
         } else if batch.answers().any(needs_links) {
             // After a failure, the answers are proved singly.
             Err(ProveError::Failed(NEEDS_LINKS.to_owned()))
-        } else if batch.answers().any(|answer| answer.is_unchecked) {
-            proofs.check_released(model, &batch)
         } else {
             proofs.prove(model, prover, &mut batch)
         };
         // The rate of proving is measured for ordinary proofs, whose shapes say what they cost.
-        let is_proved = outcome.is_ok()
-            && batch.variant != Variant::Compressed
-            && !batch.answers().any(|answer| answer.is_unchecked);
+        let is_proved = outcome.is_ok() && batch.variant != Variant::Compressed;
         let attempt = batch.attempt;
         proofs.inner().is_prover_away = matches!(outcome, Err(ProveError::Away(_)));
         if let Err(error) = outcome {
@@ -346,17 +339,6 @@ impl Proofs {
         let proof = self.read_file(&self.path(other, &file)).ok()?;
         let proof = Some(proof).filter(|proof| has_statement(batch, proof))?;
         verify_batch_proof(model, batch, proof).ok()
-    }
-
-    /// Finds out whether an answer has a released proof at all. If so, it goes back to the queue to
-    /// be batched. If not, no retry can help, and it gets its preferred proof instead.
-    fn check_released(&self, model: &Model, batch: &Batch) -> Result<(), ProveError> {
-        if is_generated(model, batch)? {
-            self.requeue(batch.answers().cloned().map(QueuedAnswer::checked));
-            return Ok(());
-        }
-        self.fall_back(batch, NEEDS_NEW_VERIFIER.to_owned());
-        Ok(())
     }
 
     /// Queues a batch again after a failure, or gives up.

@@ -11,7 +11,7 @@ use crate::log::Kind;
 use crate::model::Model;
 use crate::scope::{PUBLIC_KEY, Scope};
 use obelysk_net::identity::unix_now;
-use obelysk_response::reply::{Abilities, RequestRules, VerifierLevel, read_request};
+use obelysk_response::reply::{Abilities, RequestRules, read_request};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -111,12 +111,7 @@ async fn render(service: &Service, body: &[u8]) -> Result<(Arc<Model>, Vec<u32>)
     } else {
         Kind::Chat
     };
-    // The level can change a prompt, and clients that keep checkpoints name this one.
-    let rules = RequestRules {
-        level: VerifierLevel::V0_2_2,
-        ..service.request_rules
-    };
-    let request = read_request(kind, body, rules, |_| Abilities::ALL)?;
+    let request = read_request(kind, body, RequestRules::SERVED, |_| Abilities::ALL)?;
     let name = &request.model;
     let unknown = || invalid(format!("its `model` is `{name}`, which is not served"));
     let model = service.find_model(name).ok_or_else(unknown)?;
@@ -144,7 +139,7 @@ async fn answer(service: &Service, model: &Arc<Model>, ids: &[u32]) -> Result<()
     let request = read_request(
         Kind::Completion,
         body.as_bytes(),
-        service.request_rules,
+        RequestRules::SERVED,
         abilities,
     )?;
     let options = service.answer_options(model, &request, Scope::of_user(PUBLIC_KEY, ""));

@@ -31,15 +31,6 @@ impl Invocation {
         }
     }
 
-    /// Makes an amount of `all` mean the exact balance, as `--exact` does.
-    #[must_use]
-    pub fn exact(self) -> Self {
-        Self {
-            is_exact: true,
-            ..self
-        }
-    }
-
     pub(super) fn is_exact(&self) -> bool {
         self.is_exact
     }

@@ -114,7 +114,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             ),
             (
                 "Generation",
-                "sampling default-sampling oldest-verifier strict-parameters hidden-sampling \
+                "sampling default-sampling hidden-sampling \
                  max-tokens",
             ),
             (

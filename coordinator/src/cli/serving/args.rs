@@ -4,7 +4,6 @@ use crate::cli::cluster::args::{DeviceArgs, ServiceDeviceArgs, parse_seconds};
 use crate::cli::cluster::client_args::{PeriodArgs, Quota, parse_quota};
 use crate::cli::common::encryption::parse_recipient;
 use crate::cli::proving::strict::StrictArgs;
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use obelysk_endpoint::audit::AllowSeeds;
 use obelysk_endpoint::checkpoint::LogKey;
@@ -73,19 +72,16 @@ pub struct EndpointArgs {
     #[arg(long, value_enum)]
     pub sampling: Option<SamplingArg>,
     /// How to sample requests that have no temperature: greedy, model (as its
-    /// generation_config.json recommends), or a list such as temperature=0.6,top_p=0.95. It needs
-    /// the level 0.2.2 of `--oldest-verifier` [default: greedy].
+    /// generation_config.json recommends), or a list such as temperature=0.6,top_p=0.95 [default:
+    /// greedy].
     #[arg(long, value_name = "SAMPLING")]
     pub default_sampling: Option<SamplingSetting>,
-    /// The oldest release whose verifier must accept the responses, unless a request names another.
-    /// 0.2.2 obeys all sampling options and constraints together [default:
-    /// $OBELYSK_OLDEST_VERIFIER, or else 0.2.1].
-    #[arg(long, value_name = "VERSION", value_parser = level_parser())]
-    pub oldest_verifier: Option<VerifierLevel>,
-    /// Refuse a request with an invalid or unsupported parameter, such as `grammar`, instead of
-    /// answering it and listing the parameter as ignored.
-    #[arg(long)]
-    pub strict_parameters: bool,
+    /// The oldest release whose verifier accepts the responses.
+    #[arg(long, hide = true, value_name = "VERSION", value_parser = parse_level)]
+    oldest_verifier: Option<VerifierLevel>,
+    /// Refuse a request with an invalid or unsupported parameter, which is the default.
+    #[arg(long, hide = true)]
+    strict_parameters: bool,
     /// Sampling policy for models with hidden weights.
     #[arg(long, value_enum, value_name = "POLICY", default_value_t)]
     pub hidden_sampling: HiddenSamplingArg,
@@ -164,9 +160,10 @@ pub struct EndpointArgs {
     pub origin: Vec<String>,
 }
 
-fn level_parser() -> impl TypedValueParser<Value = VerifierLevel> {
-    PossibleValuesParser::new(VerifierLevel::ALL.map(VerifierLevel::as_str))
-        .try_map(|name| name.parse::<VerifierLevel>())
+fn parse_level(text: &str) -> anyhow::Result<VerifierLevel> {
+    let level: VerifierLevel = text.parse()?;
+    level.check_served()?;
+    Ok(level)
 }
 
 /// Values of `--prove`.
@@ -194,12 +191,12 @@ impl From<ProveArg> for Prove {
 /// Values of `--sampling`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum SamplingArg {
-    /// Sample as requested where that can be proved; otherwise behave like `lenient`.
+    /// Sample as requested where that can be proved; otherwise reject the request.
     #[value(alias = "drawn")]
     Sampled,
     /// Decode greedily, and list the ignored parameters in the response.
     Lenient,
-    /// Reject the request.
+    /// Decode greedily, and reject a request that samples.
     Strict,
 }
 

@@ -16,11 +16,10 @@ use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, name_of};
 use crate::cli::common::output::{Out, heartbeat, hex};
 use crate::cli::common::{device, signals};
-use obelysk_endpoint::Dialect;
 use obelysk_endpoint::keys::KeyFile;
 use obelysk_endpoint::{
     ClusterGeneration, DefaultSampling, Endpoint, EndpointConfig, EndpointError, EndpointOptions,
-    EndpointSettings, Prove, SamplingSetting, ServedModel, VerifierLevel,
+    EndpointSettings, Prove, SamplingSetting, ServedModel,
 };
 use obelysk_model::{StoredModel, WeightSource as _};
 use obelysk_node::ModelFolder;
@@ -30,15 +29,13 @@ use obelysk_runtime::inference::generate::open_weights;
 use obelysk_runtime::inference::generation_devices::GenerationDevices;
 use obelysk_runtime::inference::products;
 use obelysk_runtime::models::model_files::ModelFiles;
+use obelysk_runtime::register::misreading;
 use obelysk_sdk::DeviceChoice;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// Environment variable with the level of requests that name none.
-const LEVEL_VARIABLE: &str = "OBELYSK_OLDEST_VERIFIER";
 
 /// Returns the state folder, which holds the log, proofs and API keys.
 pub(super) fn state_folder(home: &Home, explicit: Option<&PathBuf>) -> PathBuf {
@@ -54,7 +51,6 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         None => EndpointSettings::default(),
     };
     let config = apply_flags(settings.config, args);
-    let oldest_verifier = given_level(args)?.unwrap_or(settings.oldest_verifier);
     let sampling_setting = args.default_sampling.unwrap_or(settings.default_sampling);
     let configured_metrics = Some(settings.metrics_listen.as_str()).filter(|it| !it.is_empty());
     let configured_metrics = configured_metrics
@@ -149,6 +145,10 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         }
         if publicity.is_private(name, &model) {
             options.private_models.insert(name_of(&model));
+        }
+        if let Some(reason) = misreading(home, name, &model) {
+            out.note(&format!("`{name}` gives no new answers: {reason}"));
+            options.misread_models.insert(name_of(&model), reason);
         }
         (options.proof_budgets).extend(proof_budget(&model).map(|budget| (model.id, budget)));
         folders.push(model);
@@ -272,15 +272,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let on_gpus = |gpus: &LocalGpus| ClusterGeneration::new(gpus.client.dialer(), gpu_model_ids);
     options.clusters.extend(gpus.as_ref().map(on_gpus));
     options.hidden_sampling = args.hidden_sampling.into();
-    options.strict_parameters = args.strict_parameters;
     options.released_proofs = args.released_proofs;
-    options.oldest_verifier = oldest_verifier;
-    options.full_default_answers = home.defaults().has_full_default_answers;
-    if !home.defaults().separates_text_parts {
-        options.dialect = Dialect::ConcatenatedParts;
-    } else if !home.defaults().separates_reasoning {
-        options.dialect = Dialect::InlineReasoning;
-    }
     options.data_key = data_key;
     options.shared = shared;
     let shared_url = shared_location.map(|location| location.url);
@@ -401,16 +393,6 @@ fn note_other_place(out: &Out, model: &ModelFolder, is_on_cluster: bool) {
              it with --weights int16"
         ));
     }
-}
-
-/// Returns the level that the flag or else the environment gives.
-fn given_level(args: &EndpointArgs) -> Result<Option<VerifierLevel>, Failure> {
-    let variable = std::env::var_os(LEVEL_VARIABLE).filter(|value| !value.is_empty());
-    let (None, Some(value)) = (args.oldest_verifier, variable) else {
-        return Ok(args.oldest_verifier);
-    };
-    let level = value.to_string_lossy().trim().parse().map(Some);
-    level.map_err(|error| Failure::input(format!("{LEVEL_VARIABLE} {error}")))
 }
 
 /// Returns the sampling of a model's requests that have no temperature.

@@ -252,7 +252,7 @@ pub async fn start(
         };
         out.note(&format!(
             "this upstream cannot sample in a way that can be proved, so requests with a \
-             temperature are answered greedily, or refused under --sampling strict{remedy}"
+             temperature are refused, or answered greedily under --sampling lenient{remedy}"
         ));
     }
     Ok((name.clone(), upstream))

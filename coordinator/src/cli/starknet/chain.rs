@@ -200,11 +200,6 @@ pub fn submit(
 /// Runs a command of the shielded pool.
 pub fn run_pool_command(out: &Out, home: &Home, invocation: &Invocation) -> Result<(), Failure> {
     let _secrets = load_secrets(invocation.command().secrets())?;
-    let invocation = if home.defaults().rounds_payments {
-        invocation
-    } else {
-        &invocation.clone().exact()
-    };
     let on_start = |report: &Report| drop(print_report(out, report));
     let confirm = interactive_terminal().map(|_| confirm as Confirm);
     let work =

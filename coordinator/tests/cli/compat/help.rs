@@ -7,7 +7,7 @@ use crate::manual::COMMANDS;
 use crate::toy::{RunOutput, TestHome};
 use std::collections::BTreeSet;
 
-/// Name of the snapshot file in which each release lists its commands and flags.
+/// Name of the snapshot file that lists the commands and flags.
 const SNAPSHOT: &str = "commands.txt";
 /// Separator in a snapshot line between a command and an argument that it requires.
 const REQUIRES: &str = " requires ";
@@ -35,11 +35,12 @@ const MOVED_COMMANDS: [(&str, &str); 2] = [
 ];
 
 /// The released flags that help no longer lists.
-const HIDDEN_FLAGS: [&str; 6] = [
+const HIDDEN_FLAGS: [&str; 7] = [
     "--codewords",
     "--format",
     "--mode",
     "--row-log",
+    "--strict-parameters",
     "--test-text",
     "--trees",
 ];
@@ -87,14 +88,10 @@ fn has_hidden_flag(line: &str) -> bool {
     line.split(' ').any(|word| HIDDEN_FLAGS.contains(&word))
 }
 
-/// Returns the lines of every release's snapshot.
+/// Returns the lines of the snapshot.
 fn released_lines() -> BTreeSet<String> {
-    let mut lines = BTreeSet::new();
-    for release in super::releases_with(SNAPSHOT) {
-        let snapshot = std::fs::read_to_string(release.join(SNAPSHOT)).expect("a snapshot");
-        lines.extend(snapshot.lines().map(str::to_owned));
-    }
-    lines
+    let snapshot = std::fs::read_to_string(super::snapshot_path(SNAPSHOT)).expect("a snapshot");
+    snapshot.lines().map(str::to_owned).collect()
 }
 
 /// Runs a line that begins with `obelysk`.
@@ -274,27 +271,23 @@ fn commands_and_flags_are_backward_compatible() {
     let lines = current_surface.text();
     // For required arguments the rule is reversed: a requirement may be dropped, but a released
     // command must not gain a new requirement.
-    for file in super::snapshot_paths(SNAPSHOT, &current_surface) {
-        let snapshot = std::fs::read_to_string(&file).expect("a snapshot");
-        let snapshot: String = snapshot
-            .lines()
-            .map(|line| update_spelling(line) + "\n")
-            .collect();
-        let was_released = |line: &str| snapshot.lines().any(|released| released == line);
-        let removed = snapshot
-            .lines()
-            .filter(|line| !CHANGED_DEFAULTS.contains(line) && !has_hidden_flag(line))
-            .filter(|line| !line.contains(REQUIRES) && !current_surface.satisfies(line));
-        let newly_required = lines.lines().filter(|line| {
-            line.split_once(REQUIRES)
-                .is_some_and(|(command, _)| was_released(command) && !was_released(line))
-        });
-        let breaking_changes: Vec<_> = removed.chain(newly_required).collect();
-        assert!(
-            breaking_changes.is_empty(),
-            "gone or newly required since {}:\n{}",
-            file.display(),
-            breaking_changes.join("\n")
-        );
-    }
+    let snapshot: String = super::snapshot(SNAPSHOT, &current_surface)
+        .lines()
+        .map(|line| update_spelling(line) + "\n")
+        .collect();
+    let was_released = |line: &str| snapshot.lines().any(|released| released == line);
+    let removed = snapshot
+        .lines()
+        .filter(|line| !CHANGED_DEFAULTS.contains(line) && !has_hidden_flag(line))
+        .filter(|line| !line.contains(REQUIRES) && !current_surface.satisfies(line));
+    let newly_required = lines.lines().filter(|line| {
+        line.split_once(REQUIRES)
+            .is_some_and(|(command, _)| was_released(command) && !was_released(line))
+    });
+    let breaking_changes: Vec<_> = removed.chain(newly_required).collect();
+    assert!(
+        breaking_changes.is_empty(),
+        "gone or newly required:\n{}",
+        breaking_changes.join("\n")
+    );
 }

@@ -1,5 +1,5 @@
-//! Backward compatibility tests: the current binary must support everything that each release
-//! offered, and open the files that it stored. `tests/compat/README.md` explains the snapshots.
+//! Checks that the binary still offers the commands, routes and JSON keys of the snapshots in
+//! `tests/compat`, and opens the files that each release stored.
 
 mod adapters;
 mod cluster;
@@ -20,9 +20,8 @@ use session::Surface;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Environment variable that names a release to freeze. If it is set, the tests write that
-/// release's snapshots before comparing.
-const FREEZE_VARIABLE: &str = "OBELYSK_FREEZE";
+/// Environment variable that makes the tests write the snapshots before comparing.
+const UPDATE_VARIABLE: &str = "OBELYSK_UPDATE_SNAPSHOTS";
 
 fn repository_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
@@ -40,41 +39,26 @@ fn folders_with(parent: &str, file: &str) -> Vec<PathBuf> {
     found
 }
 
-/// Returns the folders of the releases that have this snapshot.
-fn releases_with(file: &str) -> Vec<PathBuf> {
-    folders_with("tests/compat/releases", file)
+fn snapshot_path(name: &str) -> PathBuf {
+    repository_path("tests/compat/snapshots").join(name)
 }
 
-/// Returns the paths of the snapshots with this name, one per release. If a release is being
-/// frozen, `current` is first written as its snapshot.
-fn snapshot_paths(name: &str, current: &Surface) -> Vec<PathBuf> {
-    if let Ok(release) = std::env::var(FREEZE_VARIABLE) {
-        let folder = repository_path("tests/compat/releases").join(&release);
-        assert!(
-            !folder.join("SHA256SUMS").exists(),
-            "{release} is frozen already"
-        );
-        fs::write(folder.join(name), current.text()).expect("written");
+/// Returns a snapshot's text. If the snapshots are being updated, that is `current`.
+fn snapshot(name: &str, current: &Surface) -> String {
+    if std::env::var_os(UPDATE_VARIABLE).is_some() {
+        fs::write(snapshot_path(name), current.text()).expect("written");
     }
-    releases_with(name)
-        .into_iter()
-        .map(|release| release.join(name))
-        .collect()
+    fs::read_to_string(snapshot_path(name)).expect("a snapshot")
 }
 
-/// Fails unless `current` contains every line of every release's snapshot with this name.
+/// Fails unless `current` contains every line of the snapshot with this name.
 fn assert_superset(name: &str, current: &Surface) {
-    for file in snapshot_paths(name, current) {
-        let snapshot = fs::read_to_string(&file).expect("a snapshot");
-        let missing: Vec<_> = snapshot
-            .lines()
-            .filter(|line| !current.satisfies(line))
-            .collect();
-        assert!(
-            missing.is_empty(),
-            "{} lists what is no longer offered:\n{}",
-            file.display(),
-            missing.join("\n")
-        );
-    }
+    let snapshot = snapshot(name, current);
+    let is_missing = |line: &&str| !current.satisfies(line);
+    let missing: Vec<_> = snapshot.lines().filter(is_missing).collect();
+    assert!(
+        missing.is_empty(),
+        "{name} lists what is no longer offered:\n{}",
+        missing.join("\n")
+    );
 }

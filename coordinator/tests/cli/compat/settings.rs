@@ -1,8 +1,8 @@
 //! Checks that the settings files of each release are accepted, and that their values are still
 //! the defaults, except for the resource limits that are listed here.
 
-use super::releases_with;
 use super::session::{Session, copy_private};
+use super::{folders_with, repository_path};
 use obelysk_coordinator::{CoordinatorConfig, LocalConfig};
 use obelysk_endpoint::EndpointConfig;
 use obelysk_node::NodeConfig;
@@ -25,8 +25,8 @@ fn assert_is_default_but_for_limits<T: DeserializeOwned + PartialEq + Debug>(
     default: &T,
     with_fixed_limits: &T,
 ) {
-    let name = format!("settings/{name}.toml");
-    for release in releases_with(&name) {
+    let name = format!("{name}.toml");
+    for release in folders_with("tests/golden/settings", &name) {
         let has_fixed_limits = RELEASES_WITH_FIXED_LIMITS
             .iter()
             .any(|commit| release.ends_with(commit));
@@ -90,8 +90,8 @@ fn caches_have_these_new_default_limits() {
 #[test]
 fn servers_start_with_released_settings() {
     let session = Session::empty().and_decoder();
-    let release = &releases_with("settings/relay.toml")[0];
-    copy_private(&release.join("settings"), &session.sandbox.path(""));
+    let settings = repository_path("tests/golden/settings/d9c75eaa");
+    copy_private(&settings, &session.sandbox.path(""));
     let servers = [
         (
             "coordinator serve --listen 127.0.0.1:0 --metrics-listen none",

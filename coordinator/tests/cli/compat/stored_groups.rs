@@ -133,7 +133,7 @@ pub fn write(target: &Path, expected: &mut Value) {
     );
     session.json("model register float --name grouped --groups 2 --row-log 10");
     session.json("model register bert --name reranker --groups 2 --row-log 10");
-    store(&session, &["home/defaults.json", DECODER, RERANKER]);
+    store(&session, &[DECODER, RERANKER]);
     expected["grouped"] = prove_prompt(&session, "--model grouped");
     expected["reranker"] = prove_pair(&session);
     expected["receipts"] = write_receipts(&session);

@@ -48,13 +48,9 @@ fn the_default_is_the_context_and_a_setting_is_obeyed_and_named_or_lowered() {
     let uncapped = json!({
         "model": "tiny", "prompt": vec![7; 1022], "max_tokens": -1, "logit_bias": { "7": 100 },
     });
-    let answer_tokens = |server: Server| {
-        server.post("/v1/completions", &[], &uncapped).json()["usage"]["completion_tokens"].take()
-    };
-    assert_eq!(answer_tokens(server), 1024);
-    // A home folder of release 0.2.1 has this record.
-    home.write("home/defaults.json", br#"{"format":1,"release":"0.2.0"}"#);
-    assert_eq!(answer_tokens(Server::start(&home, &["--prove", "none"])), 2);
+    let usage = &server.post("/v1/completions", &[], &uncapped).json()["usage"];
+    assert_eq!(usage["total_tokens"], CONTEXT);
+    drop(server);
 
     let server = Server::start(&home, &["--prove", "none", "--max-tokens", "4200"]);
     let message = refusal(&server, 4200);

@@ -1,7 +1,6 @@
 //! Tests that a value outside the calibrated range marks its answer, wherever that is generated.
 
 use super::{Cluster, SETTINGS, registrar_home};
-use crate::agents::verify_as_released;
 use crate::endpoint::{Server, download};
 use crate::seeds::copy_private_folder;
 use crate::toy::TestHome;
@@ -93,12 +92,6 @@ fn a_marked_response_verifies_strictly_and_others_have_no_mark() {
 
     let response = server.post("/v1/completions", &[], &request()).json();
     assert_eq!(response["obelysk"]["out_of_range"], true);
-    let saved = [json!({ "request": request(), "response": response })];
-    for release in ["c9cbc35e", "d9c75eaa"] {
-        if let Some(verdicts) = verify_as_released(release, &home, &server, &saved) {
-            assert!(!verdicts[0].is_string(), "{release}: {verdicts}");
-        }
-    }
 }
 
 #[test]

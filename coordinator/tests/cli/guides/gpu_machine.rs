@@ -14,7 +14,6 @@ use obelysk_model::tiny::{self, Family, Options};
 use obelysk_node::ModelFolder;
 use obelysk_node::resources::{UNLIMITED, model_cache_limit, model_disk_bytes};
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_runtime::models::defaults;
 use obelysk_test_driver::{Counts, FAULT_PREFIX, LinkFault, Setting, StandIn, set_faults};
 use serde_json::{Value, json};
 use std::process::Command;
@@ -138,8 +137,6 @@ impl Journey {
         environment
             .env("HF_ENDPOINT", reference.hub.url())
             .env("HF_HUB_OFFLINE", "0")
-            // With the kernel cache in it, the home folder would pass for an earlier release's.
-            .env(defaults::VARIABLE, defaults::LATEST.release)
             .env("OBELYSK_GPU_MEMORY_BYTES", gpu_bytes.to_string())
             // The links' latency does not shrink with the model, and would decide for stages.
             .env("OBELYSK_GPU_PARALLELISM", "tensor");

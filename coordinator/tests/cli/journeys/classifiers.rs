@@ -230,15 +230,6 @@ fn responses_verify_and_pass_an_audit_unless_they_are_changed() {
     }
     // Release 0.2.0 scores the whole documents, and lists the parameter as ignored.
     let request = with(&search, json!({ "truncate_prompt_tokens": 4 }));
-    // So does its level, unless a document does not fit, which that release refuses.
-    let at_that_level = |request: &Value| {
-        let level = json!({ "oldest_verifier": "0.2.0", "prove": false });
-        exchange(&server, RERANK, &with(request, level))["response"]["obelysk"].take()
-    };
-    let whole = at_that_level(&request);
-    assert_eq!(whole["scores"], saved[0]["response"]["obelysk"]["scores"]);
-    assert_eq!(whole["ignored"], json!(["truncate_prompt_tokens"]));
-    assert_eq!(at_that_level(&saved[4]["request"])["ignored"], json!([]));
     let mut response = saved[0]["response"].clone();
     let id = Model::open(home.path("home/models/tiny")).unwrap().id();
     let verifier = ResponseVerifier::new(id).server(&format!("http://{}/v1", server.address));

@@ -48,9 +48,9 @@ enum Choice {
     Attached,
     /// `prove --detach`, and then `job fetch`.
     Detached,
-    DefaultLevel,
-    /// `serve --oldest-verifier 0.2.2`, at which constraints come with sampling options and a bias.
-    NewestLevel,
+    PlainRequest,
+    /// Constraints come with sampling options and a bias.
+    WithOptions,
     /// The attention that `model register` gives by default, except to a hybrid.
     Standard,
     Fine,
@@ -70,7 +70,7 @@ const CHOICES: &[&[Choice]] = &[
     &[Grouped, Ungrouped],
     &[OneTurn, Conversation],
     &[Attached, Detached],
-    &[DefaultLevel, NewestLevel],
+    &[PlainRequest, WithOptions],
     &[Standard, Fine],
 ];
 
@@ -118,41 +118,41 @@ macro_rules! journeys {
 
 journeys! {
     #[ignore = "long: Poseidon hashes slowly"]
-    local_poseidon:      OneProcess                                      DefaultLevel Standard Cpu Greedy   Plain  Experts Poseidon Ungrouped Conversation;
+    local_poseidon:      OneProcess                                      PlainRequest Standard Cpu Greedy   Plain  Experts Poseidon Ungrouped Conversation;
     #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
-    local_sampled:       OneProcess                                      NewestLevel  Standard Cpu Sampled  Plain  Experts Blake2s  Ungrouped Conversation;
-    local_upstream:      OneProcess                                      DefaultLevel Standard Cpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn;
+    local_sampled:       OneProcess                                      WithOptions  Standard Cpu Sampled  Plain  Experts Blake2s  Ungrouped Conversation;
+    local_upstream:      OneProcess                                      PlainRequest Standard Cpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn;
     #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
-    local_fine:          OneProcess                                      NewestLevel  Fine     Cpu Sampled  Plain  Hybrid  Blake2s  Grouped   OneTurn;
+    local_fine:          OneProcess                                      WithOptions  Fine     Cpu Sampled  Plain  Hybrid  Blake2s  Grouped   OneTurn;
     #[ignore = "long: the stand-in GPU interprets several proofs"]
-    local_gpu:           OneProcess                                      DefaultLevel Standard Gpu Greedy   Hidden Experts Blake2s  Grouped   Conversation;
+    local_gpu:           OneProcess                                      PlainRequest Standard Gpu Greedy   Hidden Experts Blake2s  Grouped   Conversation;
     #[ignore = "long: Poseidon hashes slowly"]
-    registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder DefaultLevel Standard Cpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn      Detached;
+    registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder PlainRequest Standard Cpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn      Detached;
     #[ignore = "long: the stand-in GPU interprets several proofs"]
-    registered_gpu:      OneCoordinator    ClusterRegistered Quic Folder DefaultLevel Standard Gpu Sampled  Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
+    registered_gpu:      OneCoordinator    ClusterRegistered Quic Folder PlainRequest Standard Gpu Sampled  Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
     #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
-    registered_upstream: OneCoordinator    ClusterRegistered Tcp  Bucket DefaultLevel Fine     Cpu Upstream Plain  Experts Blake2s  Grouped   Conversation Detached;
+    registered_upstream: OneCoordinator    ClusterRegistered Tcp  Bucket PlainRequest Fine     Cpu Upstream Plain  Experts Blake2s  Grouped   Conversation Detached;
     #[ignore = "long: proves without layer groups"]
-    pushed_upstream:     OneCoordinator    Pushed            Quic Folder DefaultLevel Standard Cpu Upstream Plain  Dense   Blake2s  Ungrouped Conversation Attached;
+    pushed_upstream:     OneCoordinator    Pushed            Quic Folder PlainRequest Standard Cpu Upstream Plain  Dense   Blake2s  Ungrouped Conversation Attached;
     #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
-    pushed_fine:         OneCoordinator    Pushed            Quic Folder DefaultLevel Fine     Cpu Greedy   Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
-    pushed_hidden:       OneCoordinator    Pushed            Tcp  Bucket DefaultLevel Standard Cpu Greedy   Hidden Dense   Blake2s  Grouped   OneTurn      Attached;
+    pushed_fine:         OneCoordinator    Pushed            Quic Folder PlainRequest Fine     Cpu Greedy   Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
+    pushed_hidden:       OneCoordinator    Pushed            Tcp  Bucket PlainRequest Standard Cpu Greedy   Hidden Dense   Blake2s  Grouped   OneTurn      Attached;
     #[ignore = "long: the tests of served chains have three coordinators too"]
-    replicated:          ThreeCoordinators ClusterRegistered Quic Folder NewestLevel  Standard Cpu Greedy   Plain  Hybrid  Blake2s  Grouped   Conversation Attached;
+    replicated:          ThreeCoordinators ClusterRegistered Quic Folder WithOptions  Standard Cpu Greedy   Plain  Hybrid  Blake2s  Grouped   Conversation Attached;
     #[ignore = "long: proves without layer groups"]
-    pushed_experts:      OneCoordinator    Pushed            Tcp  Folder DefaultLevel Standard Cpu Sampled  Hidden Experts Blake2s  Ungrouped OneTurn      Attached;
+    pushed_experts:      OneCoordinator    Pushed            Tcp  Folder PlainRequest Standard Cpu Sampled  Hidden Experts Blake2s  Ungrouped OneTurn      Attached;
     #[ignore = "long: other journeys have three coordinators, and hidden weights"]
-    replicated_hidden:   ThreeCoordinators Pushed            Quic Bucket NewestLevel  Standard Cpu Sampled  Hidden Experts Blake2s  Grouped   OneTurn      Detached;
+    replicated_hidden:   ThreeCoordinators Pushed            Quic Bucket WithOptions  Standard Cpu Sampled  Hidden Experts Blake2s  Grouped   OneTurn      Detached;
     #[ignore = "long: the stand-in GPU interprets several proofs"]
-    replicated_gpu:      ThreeCoordinators Pushed            Tcp  Bucket NewestLevel  Fine     Gpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn      Detached;
+    replicated_gpu:      ThreeCoordinators Pushed            Tcp  Bucket WithOptions  Fine     Gpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn      Detached;
     #[ignore = "long: the stand-in GPU interprets several proofs"]
-    hybrid_gpu:          OneCoordinator    Pushed            Tcp  Bucket DefaultLevel Fine     Gpu Upstream Plain  Hybrid  Blake2s  Grouped   OneTurn      Detached;
+    hybrid_gpu:          OneCoordinator    Pushed            Tcp  Bucket PlainRequest Fine     Gpu Upstream Plain  Hybrid  Blake2s  Grouped   OneTurn      Detached;
     #[ignore = "long: Poseidon hashes slowly"]
-    replicated_poseidon: ThreeCoordinators Pushed            Tcp  Bucket DefaultLevel Standard Cpu Sampled  Plain  Dense   Poseidon Ungrouped OneTurn      Attached;
+    replicated_poseidon: ThreeCoordinators Pushed            Tcp  Bucket PlainRequest Standard Cpu Sampled  Plain  Dense   Poseidon Ungrouped OneTurn      Attached;
     #[ignore = "long: Poseidon hashes slowly"]
-    poseidon_groups:     OneCoordinator    Pushed            Quic Folder NewestLevel  Standard Cpu Greedy   Plain  Dense   Poseidon Grouped   OneTurn      Attached;
+    poseidon_groups:     OneCoordinator    Pushed            Quic Folder WithOptions  Standard Cpu Greedy   Plain  Dense   Poseidon Grouped   OneTurn      Attached;
     #[ignore = "long: the stand-in GPU interprets every Poseidon hash"]
-    local_gpu_poseidon:  OneProcess                                      DefaultLevel Standard Gpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn;
+    local_gpu_poseidon:  OneProcess                                      PlainRequest Standard Gpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn;
 }
 
 #[test]

@@ -267,17 +267,9 @@ impl<'a> Journey<'a> {
         self.can_follow_schemas() && self.has(Grouped)
     }
 
-    fn level_flags(&self) -> &'static str {
-        if self.has(NewestLevel) {
-            "--oldest-verifier 0.2.2"
-        } else {
-            ""
-        }
-    }
-
     /// Adds options that change no scripted answer to a request, where they compose with constraints.
     fn with_options(&self, request: Value) -> Value {
-        if !(self.has(NewestLevel) && self.can_compose_options()) {
+        if !(self.has(WithOptions) && self.can_compose_options()) {
             return request;
         }
         let options = json!({
@@ -592,8 +584,7 @@ impl<'a> Journey<'a> {
         // The stand-in GPU would take long to prove this, and has just proved other masks.
         let is_proved = quick_or_long(self.has(Cpu), true);
         let serve = format!(
-            "serve --model agent --port 0 --prove asked --state agent-state {} {}",
-            self.level_flags(),
+            "serve --model agent --port 0 --prove asked --state agent-state {}",
             self.prover_flags
         );
         let server = Server::spawn(&mut client.command(&serve));
@@ -621,11 +612,7 @@ impl<'a> Journey<'a> {
 
     /// Starts a server, and the upstream engine if the journey has one.
     fn serve(&self, flags: &str) -> (Server, Option<InexactEngine>) {
-        let level = self.level_flags();
-        let mut serve = format!(
-            "serve --model tiny --port 0 {flags} {level} {}",
-            self.prover_flags
-        );
+        let mut serve = format!("serve --model tiny --port 0 {flags} {}", self.prover_flags);
         if !self.client().environment.is_empty() {
             let folder = flags.split_once("--state ").map_or("serve", |it| it.1);
             serve += &format!(" --shared s3://{BUCKET}/{folder} --shared-key shared.key");

@@ -1,6 +1,6 @@
 //! Tests that the batch files of both releases give their prompts.
 
-use super::{UNSET, decoder_home, run};
+use super::{decoder_home, run};
 use serde_json::json;
 
 #[test]
@@ -10,7 +10,6 @@ fn batch_files_give_the_results_of_their_prompts() {
         home.write(file, text.as_bytes());
         run(
             &home,
-            UNSET,
             &format!("generate --model tiny --max-tokens 2 --strict --batch {file}"),
         )
     };

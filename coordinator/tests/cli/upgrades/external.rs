@@ -1,7 +1,7 @@
 //! Tests that what each release needed from its surroundings still suffices: a proxy's routes, the
 //! installed compilers, and the folders of crates.
 
-use super::{UNSET, command, decoder_home};
+use super::{command, decoder_home};
 use crate::report_services::run_with;
 use crate::report_stores::Report;
 use crate::toy::TestHome;
@@ -40,7 +40,7 @@ fn the_shim_counts_without_nvrtc() {
     for (model, home) in homes {
         let line = format!("bench --device shim --model {model} --tokens 2");
         let no_libraries = [("OBELYSK_CUDA_PATH", "/nonexistent")];
-        let output = run_with(command(&home, UNSET, &line), &no_libraries).expect(0);
+        let output = run_with(command(&home, &line), &no_libraries).expect(0);
         let result = output.json();
         assert!(result["rows"][0]["card_bytes"].as_u64().unwrap() > 0);
         assert_eq!(result["compared"], false);

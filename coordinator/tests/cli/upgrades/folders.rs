@@ -1,25 +1,25 @@
 //! Tests that a pinned id of an earlier release is found for a folder that a new home registers.
 
-use super::{NEW, OLD, UNSET, released, run};
+use super::{NEW, OLD, recipe, released, run};
 use crate::registering::{model_id, write_checkpoint};
 use crate::toy::TestHome;
 use obelysk_model::tiny::{Family, Options};
 
 const PROVE: &str = "prove --model m --ids 5,6 --max-tokens 1 --out p.obk";
 
-/// Returns a home folder with these defaults and the model `m`, and that model's id.
-fn home_with_model(defaults: &str, options: &str) -> (TestHome, String) {
+/// Returns a home folder with the model `m`, and that model's id.
+fn home_with_model(options: &str) -> (TestHome, String) {
     let home = TestHome::empty();
     write_checkpoint(&home, Family::Gpt2, &Options::for_family(Family::Gpt2));
     let line = format!("model register float --name m {options}");
-    let id = model_id(&run(&home, defaults, &line).expect(0));
+    let id = model_id(&run(&home, &line).expect(0));
     (home, id)
 }
 
 /// Gives `verifier` a proof of a release, and returns its model id.
 fn receive_proof(verifier: &TestHome, release: &str, options: &str) -> String {
-    let (prover, id) = home_with_model(release, options);
-    run(&prover, release, PROVE).expect(0);
+    let (prover, id) = home_with_model(&format!("{} {options}", recipe(release)));
+    run(&prover, PROVE).expect(0);
     verifier.write("p.obk", &prover.read("p.obk"));
     id
 }
@@ -27,8 +27,8 @@ fn receive_proof(verifier: &TestHome, release: &str, options: &str) -> String {
 #[test]
 #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_registered_folder_verifies_the_pinned_id_of_each_release() {
-    let (home, own_id) = home_with_model(UNSET, "");
-    let verify = |options: &str| run(&home, UNSET, &format!("verify p.obk --model {options}"));
+    let (home, own_id) = home_with_model("");
+    let verify = |options: &str| run(&home, &format!("verify p.obk --model {options}"));
     for (release, version) in [(OLD, "0.1.1"), (NEW, "0.1.2")] {
         let id = receive_proof(&home, release, "");
         assert_eq!(released()["toy Gpt2"][release]["model_id"], id);
@@ -49,15 +49,15 @@ fn a_registered_folder_verifies_the_pinned_id_of_each_release() {
             .verify(home.read("p.obk"))
             .unwrap();
     }
-    assert_eq!(model_id(&run(&home, UNSET, "model show m")), own_id);
+    assert_eq!(model_id(&run(&home, "model show m")), own_id);
 
     // A proof of today's registration is not one of the pinned model.
-    run(&home, UNSET, PROVE).expect(0);
+    run(&home, PROVE).expect(0);
     let released = released();
     let earlier_id = released["toy Gpt2"][NEW]["model_id"].as_str().unwrap();
     let rejected = verify(&format!("m --model-id {earlier_id}")).expect(1);
     assert!(
-        rejected.stderr.contains("OBELYSK_DEFAULTS"),
+        rejected.stderr.contains("--trees joint"),
         "{}",
         rejected.stderr
     );
@@ -65,12 +65,12 @@ fn a_registered_folder_verifies_the_pinned_id_of_each_release() {
 
 #[test]
 fn a_foreign_folder_keeps_its_options_and_gains_no_trust() {
-    let (owner, _) = home_with_model(UNSET, "--security 110");
+    let (owner, _) = home_with_model("--security 110");
     let verifier = TestHome::empty();
     std::fs::rename(owner.path("home/models/m"), verifier.path("copy")).unwrap();
     let id = receive_proof(&verifier, NEW, "--security 110");
     let line = format!("verify p.obk --model copy --model-id {id}");
-    let verdict = run(&verifier, UNSET, &line).expect(0);
+    let verdict = run(&verifier, &line).expect(0);
     assert_eq!(model_id(&verdict), id);
     let record = format!("home/checked/{id}.without-source");
     assert!(verifier.path(&record).exists());
@@ -78,7 +78,7 @@ fn a_foreign_folder_keeps_its_options_and_gains_no_trust() {
     // No recipe gives these weights the id of other options.
     let other_id = receive_proof(&verifier, NEW, "");
     let line = format!("verify p.obk --model copy --model-id {other_id}");
-    run(&verifier, UNSET, &line).expect(1);
+    run(&verifier, &line).expect(1);
     let cached = std::fs::read_dir(verifier.path(&format!("home/cache/recipes/{NEW}/models")));
     assert_eq!(cached.unwrap().count(), 1);
 }

@@ -1,7 +1,7 @@
 //! Tests models with int8 weights on a cluster, whose clients generate with them. The built-in
 //! model is one, and must keep its released ids.
 
-use super::{NEW, OLD, UNSET, command, decoder_home, run};
+use super::{NEW, OLD, command, decoder_home, recipe, run};
 use crate::endpoint::Server;
 use crate::nodes::{Running, coordinator_with, node, token};
 use crate::toy::TestHome;
@@ -18,18 +18,18 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn start(owner: &TestHome, defaults: &str, model: &str) -> Self {
+    fn start(owner: &TestHome, model: &str) -> Self {
         let home = TestHome::empty();
         let (coordinator, address) = coordinator_with(&home, &["--metrics-listen", "none"]);
         let admin = home.path("home/coordinator/admin.toml");
         let push = format!("model push {model} --admin {}", admin.display());
-        let pushed = run(owner, defaults, &push).expect(0);
+        let pushed = run(owner, &push).expect(0);
         assert!(
             pushed.stderr.contains("do not generate"),
             "{}",
             pushed.stderr
         );
-        run(&home, UNSET, "client create laptop --out client.toml").expect(0);
+        run(&home, "client create laptop --out client.toml").expect(0);
         let client = home.path("client.toml");
         Self {
             options: format!(
@@ -45,21 +45,16 @@ impl Cluster {
     fn assert_answers(&self, client: &TestHome, owner: &TestHome, model: &str) {
         let options = &self.options;
         let alone = format!("prove --model {model} {PROMPT} --out alone.obk");
-        let alone = run(owner, UNSET, &alone).expect(0).json();
+        let alone = run(owner, &alone).expect(0).json();
         let ids = alone["ids"].as_array().unwrap();
-        let generated = run(client, UNSET, &format!("generate {options} {PROMPT}")).expect(0);
+        let generated = run(client, &format!("generate {options} {PROMPT}")).expect(0);
         assert!(generated.stderr.contains("this machine generates"));
         assert_eq!(generated.json()["ids"], alone["ids"]);
-        run(
-            client,
-            UNSET,
-            &format!("prove {options} {PROMPT} --out p.obk"),
-        )
-        .expect(0);
+        run(client, &format!("prove {options} {PROMPT} --out p.obk")).expect(0);
         assert!(client.read("p.obk") == owner.read("alone.obk"));
 
         let serve = format!("serve {options} --listen 127.0.0.1:0 --batch-wait 1s");
-        let server = Server::spawn(&mut command(client, UNSET, &serve));
+        let server = Server::spawn(&mut command(client, &serve));
         let request =
             json!({ "model": model, "prompt": [5, 6], "max_tokens": 2, "return_token_ids": true });
         let answer = server.post("/v1/completions", &[], &request).json();
@@ -75,7 +70,7 @@ impl Cluster {
 #[ignore = "long: proves int8 decoders"]
 fn a_client_generates_with_int8_weights_or_is_refused_at_the_start() {
     let owner = decoder_home("--weights int8");
-    let cluster = Cluster::start(&owner, UNSET, "tiny");
+    let cluster = Cluster::start(&owner, "tiny");
     cluster.assert_answers(&owner, &owner, "tiny");
     let stranger = TestHome::empty();
     for line in [
@@ -83,7 +78,7 @@ fn a_client_generates_with_int8_weights_or_is_refused_at_the_start() {
         "prove --ids 5 --out p.obk",
         "serve --listen 127.0.0.1:0",
     ] {
-        let refused = run(&stranger, UNSET, &format!("{line} {}", cluster.options)).expect(2);
+        let refused = run(&stranger, &format!("{line} {}", cluster.options)).expect(2);
         assert!(
             refused.stderr.contains("--weights int16"),
             "{}",
@@ -97,10 +92,11 @@ fn a_client_generates_with_int8_weights_or_is_refused_at_the_start() {
 fn pocket_of_either_release_answers_a_client_with_an_empty_home() {
     for release in [OLD, NEW] {
         let owner = TestHome::empty();
-        Cluster::start(&owner, release, "pocket").assert_answers(
-            &TestHome::empty(),
+        run(
             &owner,
-            "pocket",
-        );
+            &format!("model register pocket {}", recipe(release)),
+        )
+        .expect(0);
+        Cluster::start(&owner, "pocket").assert_answers(&TestHome::empty(), &owner, "pocket");
     }
 }

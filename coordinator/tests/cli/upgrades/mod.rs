@@ -1,5 +1,5 @@
-//! Pins the results that programs of each release rely on: model ids, verdicts, and the answers to
-//! requests and batches. `tests/compat` pins names and types. Never edit an expected result.
+//! Pins the results of earlier releases that stored files rely on: model ids, verdicts, and the
+//! answers to requests and batches. Never edit an expected result.
 
 mod batches;
 mod external;
@@ -15,10 +15,18 @@ use obelysk_model::tiny::{Family, Options};
 use serde_json::Value;
 use std::process::Command;
 
-/// Values of `OBELYSK_DEFAULTS`. An empty one selects the home folder's defaults.
+/// The releases with other recipes than the current one.
 const OLD: &str = "4107a5c";
 const NEW: &str = "7ca264fa";
-const UNSET: &str = "";
+
+/// Returns the options that give a release's ids.
+fn recipe(release: &str) -> &'static str {
+    match release {
+        OLD => "--trees separate --format 2 --basis original --precision standard --test-text full",
+        NEW => "--trees joint",
+        _ => "",
+    }
+}
 
 /// The results of the releases. `tests/golden/README.md` says where they come from.
 fn released() -> Value {
@@ -27,14 +35,14 @@ fn released() -> Value {
 }
 
 /// Builds a command that prints JSON and has no spaces in its arguments.
-fn command(home: &TestHome, defaults: &str, line: &str) -> Command {
+fn command(home: &TestHome, line: &str) -> Command {
     let mut command = home.command(&line.split_whitespace().collect::<Vec<_>>());
-    command.arg("--json").env("OBELYSK_DEFAULTS", defaults);
+    command.arg("--json");
     command
 }
 
-fn run(home: &TestHome, defaults: &str, line: &str) -> RunOutput {
-    command(home, defaults, line).output().expect("runs").into()
+fn run(home: &TestHome, line: &str) -> RunOutput {
+    command(home, line).output().expect("runs").into()
 }
 
 /// Returns whether one of the `warnings` of a command's result contains `text`.
@@ -57,8 +65,7 @@ fn decoder_home(options: &str) -> TestHome {
     write_checkpoint(&home, Family::Llama, &shape);
     run(
         &home,
-        NEW,
-        &format!("model register float --name tiny {options}"),
+        &format!("model register float --name tiny {} {options}", recipe(NEW)),
     )
     .expect(0);
     home

@@ -1,13 +1,13 @@
-//! Tests that `serve` answers the requests of both releases, and that the answers can be checked.
+//! Tests that `serve` gives the released answers, and refuses what releases only ignored.
 
-use super::{NEW, OLD, UNSET, command, decoder_home, released, run, warns};
-use crate::endpoint::{HttpResponse, Server, chat_request, download};
+use super::{command, decoder_home, released, run, warns};
+use crate::endpoint::{HttpResponse, Server, chat_request};
 use crate::toy::TestHome;
 use serde_json::{Value, json};
 
-fn serve(home: &TestHome, defaults: &str, options: &str) -> Server {
+fn serve(home: &TestHome, options: &str) -> Server {
     let line = format!("serve --model tiny --listen 127.0.0.1:0 {options}");
-    Server::spawn(&mut command(home, defaults, &line))
+    Server::spawn(&mut command(home, &line))
 }
 
 /// Returns a chat request with these fields added or replaced.
@@ -25,153 +25,89 @@ fn chat(server: &Server, fields: &Value) -> HttpResponse {
 }
 
 #[test]
-fn every_request_that_a_release_answered_is_answered() {
+fn a_parameter_is_obeyed_or_refused_unless_it_changes_nothing() {
     let home = decoder_home("");
-    let server = serve(&home, UNSET, "--prove none");
-    let strict = serve(
-        &home,
-        UNSET,
-        "--prove none --strict-parameters --state strict",
-    );
+    let server = serve(&home, "--prove none");
     let pinned = &released()["requests"];
-    let assert_answer = |server: &Server, fields: &Value, tokens: &Value, ignored: &Value| {
-        let response = chat(server, fields);
-        assert_eq!(response.status, 200, "{fields}: {}", response.body);
-        let answer = response.json();
-        assert_eq!(answer["choices"][0]["token_ids"], *tokens, "{fields}");
-        assert_eq!(answer["obelysk"]["ignored"], *ignored, "{fields}");
-    };
     for case in pinned.as_array().unwrap() {
-        for server in [&server, &strict] {
-            assert_answer(
-                server,
-                &case["fields"],
-                &case["token_ids"],
-                &case["ignored"],
-            );
-        }
+        let response = chat(&server, &case["fields"]);
+        assert_eq!(response.status, 200, "{case}: {}", response.body);
+        assert_eq!(
+            response.json()["choices"][0]["token_ids"],
+            case["token_ids"],
+            "{case}"
+        );
+    }
+    let harmless = json!({ "no_such_field": 1, "top_p": 0.5, "verbosity": "low" });
+    for (name, value) in harmless.as_object().unwrap() {
+        let answer = chat(&server, &json!({ name: value })).json();
+        assert_eq!(answer["choices"][0]["token_ids"], pinned[0]["token_ids"]);
+        assert_eq!(answer["obelysk"]["ignored"], json!([name]));
     }
 
-    // Release 4107a5c gave the greedy answer despite each of these, and 7ca264fa refused it.
     let unsupported = json!({
-        "allowed_token_ids": [1], "background": true, "bad_words": ["a"], "chat_template": "a",
-        "grammar": "root ::= a", "guided_choice": ["a"], "guided_grammar": "a", "guided_json": {},
-        "guided_regex": "a", "ignore_eos": true, "json_schema": {}, "lora": [{}], "min_tokens": 2,
-        "moderation": {}, "n_probs": 2, "prompt_logprobs": 1, "stop_token_ids": [1],
-        "structured_outputs": {}, "tool_choice": "required", "truncate_prompt_tokens": 2,
-        "use_beam_search": true,
+        "add_special_tokens": false, "allowed_token_ids": [1], "audio": {}, "background": true,
+        "bad_words": ["a"], "best_of": 2, "chat_template": "a", "dry_multiplier": 1,
+        "dynatemp_range": 1, "functions": [{}], "grammar": "root ::= a", "guided_grammar": "a",
+        "guided_whitespace_pattern": " ", "ignore_eos": true, "include_reasoning": false,
+        "include_stop_str_in_output": true, "json_schema": {}, "length_penalty": 2,
+        "logits_processors": ["a"], "lora": [{}], "min_tokens": 2, "mirostat": 1,
+        "modalities": ["audio"], "moderation": {}, "n_probs": 2, "oldest_verifier": "0.2.1",
+        "prompt_embeds": "a", "prompt_logprobs": 1, "repeat_penalty": 1.1,
+        "repetition_detection": { "a": 1 }, "return_tokens_as_token_ids": true,
+        "skip_special_tokens": false, "spaces_between_special_tokens": false,
+        "stop_token_ids": [1], "structural_tag": "a", "suffix": "a", "thinking_token_budget": 5,
+        "tool_choice": "required", "top_n_sigma": 1, "truncate_prompt_tokens": 2, "typical_p": 0.5,
+        "use_beam_search": true, "vllm_xargs": { "a": 1 }, "xtc_probability": 0.5,
+    });
+    // This model has no layer groups.
+    let unprovable = json!({
+        "logit_bias": { "5": 1 }, "n": 2, "presence_penalty": 1, "repetition_penalty": 1.1,
     });
     let invalid = json!({
         "add_generation_prompt": "yes", "chat_template_kwargs": "a", "continue_final_message": 0,
-        "metadata": "a", "min_p": 5, "n_predict": 0, "parallel_tool_calls": "no", "seed": "5",
-        "store": "no", "temperature": 3, "top_k": 0.5, "top_p": 95, "verbosity": "terse",
+        "max_tokens": "4", "metadata": "a", "min_p": 5, "n_predict": 0, "parallel_tool_calls": "no",
+        "seed": "5", "store": "no", "stream": "yes", "temperature": 3, "top_k": 0.5, "top_p": 95,
     });
-    let assert_refused = |server: &Server, name: &str, value: &Value| {
-        // Without this level, a request that earlier releases refused may be obeyed.
-        let response = chat(server, &json!({ name: value, "oldest_verifier": "0.2.1" }));
-        assert_eq!(response.status, 400, "{name}");
-        assert_eq!(response.json()["error"]["param"], name);
+    let assert_refused = |server: &Server, fields: Value, name: &str| {
+        let response = chat(server, &fields);
+        assert_eq!(response.status, 400, "{fields}");
+        assert_eq!(response.json()["error"]["param"], name, "{fields}");
     };
-    for (name, value) in [&unsupported, &invalid]
-        .into_iter()
-        .flat_map(|fields| fields.as_object().unwrap())
-    {
-        assert_answer(
-            &server,
-            &json!({ name: value }),
-            &pinned[0]["token_ids"],
-            &json!([name]),
-        );
-        assert_refused(&strict, name, value);
+    for fields in [unsupported, unprovable, invalid] {
+        for (name, value) in fields.as_object().unwrap() {
+            assert_refused(&server, json!({ name: value }), name);
+        }
     }
-
-    let chosen = chat(&strict, &json!({ "guided_choice": ["a"] })).json();
+    assert_refused(
+        &server,
+        json!({ "temperature": 1, "top_p": 0.1, "top_k": 200 }),
+        "top_k",
+    );
+    assert_refused(&server, json!({ "temperature": 1, "min_p": 0.1 }), "min_p");
+    let chosen = chat(&server, &json!({ "guided_choice": ["a"] })).json();
     assert_eq!(chosen["choices"][0]["message"]["content"], "a");
 
-    // Both releases refused these.
-    let refused = json!({
-        "logit_bias": { "5": 1 }, "max_tokens": "4", "n": 2, "presence_penalty": 1,
-        "response_format": { "type": "grammar" }, "stream": "yes",
-    });
-    for (name, value) in refused.as_object().unwrap() {
-        assert_refused(&server, name, value);
-    }
-    let greedy = serve(
-        &home,
-        UNSET,
-        "--prove none --sampling strict --state greedy",
-    );
-    assert_refused(&greedy, "temperature", &json!(3));
-}
-
-#[test]
-fn text_parts_are_joined_as_the_release_did_and_verifiers_say_how() {
-    let home = decoder_home("");
-    let fields = |content: Value| {
-        json!({
-            "messages": [{ "role": "user", "content": content }], "max_tokens": 1,
-            "temperature": 1, "seed": 7, "store": "no",
-        })
-    };
-    let parts = |last: &str| {
-        fields(json!([{ "type": "text", "text": "a" }, { "type": "text", "text": last }]))
-    };
-    home.write("sent.json", request(&parts("b")).to_string().as_bytes());
-    home.write("other.json", request(&parts("c")).to_string().as_bytes());
-    for (release, joined) in [(OLD, "ab"), (NEW, "a\nb")] {
-        let server = serve(
-            &home,
-            release,
-            &format!("--state {release} --batch-wait 1s"),
-        );
-        let answer = chat(&server, &parts("b")).json();
-        let id = answer["id"].as_str().unwrap();
-        assert_eq!(server.wait_for_proof(id)["state"], "proved");
-        download(
-            &server,
-            &format!("/v1/proofs/{id}/proof.obk"),
-            &home.path("p.obk"),
-        );
-        drop(server);
-
-        let verify = "verify p.obk --model tiny --temperature 1 --seed 7";
-        let by_text = verify.split(' ').chain(["--chat", "--prompt", joined]);
-        home.run(&by_text.collect::<Vec<_>>()).expect(0);
-        let verdict = run(&home, UNSET, &format!("{verify} --prompt-from sent.json")).expect(0);
-        assert_eq!(warns(&verdict, "without newlines"), release == OLD);
-        run(&home, UNSET, &format!("{verify} --prompt-from other.json")).expect(1);
-
-        let audit = |requests: &str| {
-            let line = format!(
-                "audit {release} --model tiny --randomness 00112233445566778899aabbccddeeff \
-                 --evaluate --out {release}-{requests} --requests {requests}.json"
-            );
-            run(&home, UNSET, &line)
-        };
-        let audited = audit("sent").expect(0);
-        for subject in ["answers", "requests"] {
-            assert_eq!(
-                warns(&audited, &format!("{subject}, the server chose")),
-                release == OLD
-            );
-        }
-        assert!(!warns(&audited, "differs from the prompt"));
-        audit("other").expect(1);
-    }
+    let sampled = json!({ "temperature": 1, "top_p": 0.5 });
+    let strict = serve(&home, "--prove none --sampling strict --state strict");
+    assert_refused(&strict, sampled.clone(), "temperature");
+    let lenient = serve(&home, "--prove none --sampling lenient --state lenient");
+    let ignored = &chat(&lenient, &sampled).json()["obelysk"]["ignored"];
+    assert_eq!(*ignored, json!(["temperature", "top_p"]));
 }
 
 #[test]
 fn the_verdict_warns_of_skipped_fields_and_concatenated_parts() {
     let home = decoder_home("");
     let prove = "prove --model tiny --chat --prompt ab --max-tokens 1 --out p.obk";
-    run(&home, UNSET, prove).expect(0);
+    run(&home, prove).expect(0);
     let parts = json!([{ "type": "text", "text": "a" }, { "type": "text", "text": "b" }]);
     let body = json!({
         "messages": [{ "role": "user", "content": parts }], "continue_final_message": "true",
     });
     home.write("sent.json", body.to_string().as_bytes());
     let verify = "verify p.obk --model tiny --prompt-from sent.json";
-    let verdict = run(&home, UNSET, verify).expect(0);
+    let verdict = run(&home, verify).expect(0);
     let text = home
         .run(&Vec::from_iter(verify.split(' ')))
         .expect(0)

@@ -27,8 +27,6 @@ patches:
               - name: coordinator
                 # For `model register`, which is run in this container.
                 env:
-                  # The volume could make this home folder look like an earlier release's, which has no layer groups.
-                  - {name: OBELYSK_DEFAULTS, value: 0.2.0}
                   # Nodes get links that the hub signs, not this token.
                   - name: HF_TOKEN
                     valueFrom:

@@ -86,7 +86,7 @@ pub fn take(
         }
         original["tool_choice"] = choice;
     }
-    let is_current = dialect == Dialect::Current;
+    let is_current = dialect.separates_reasoning();
     conversation.keeps_trailing_space =
         !is_current && conversation.end == PromptEnd::InsideLastMessage;
     let has_reasoning = is_current && sent.iter().find_map(messages::reasoning).is_some();
@@ -95,6 +95,9 @@ pub fn take(
         conversation.messages = read_messages(&sent, conversation.has_json_texts)?;
         if has_reasoning {
             add_reasoning(&sent, &mut conversation.messages);
+        }
+        if dialect == Dialect::Current && level.keeps_whole_request() {
+            add_names(&sent, &mut conversation.messages)?;
         }
         let preamble = match turns_reasoning_on(&conversation.variables) {
             // Earlier dialects have reasoning in the content, which would then not be JSON.
@@ -125,6 +128,21 @@ fn turns_reasoning_on(variables: &BTreeMap<String, Value>) -> Option<bool> {
     let mut switches = SWITCHES.into_iter();
     let switch = switches.find_map(|name| variables.get(name)?.as_bool());
     switch.or_else(|| Some(variables.get(EFFORT)?.as_str()? != "none"))
+}
+
+/// Copies the `name` of each sent message. A tool's result has the name of its call instead.
+fn add_names(sent: &[Map<String, Value>], converted: &mut [Value]) -> Result<(), RequestError> {
+    for (index, (sent, message)) in sent.iter().zip(converted).enumerate() {
+        match sent.get("name").filter(|_| message["role"] != "tool") {
+            None | Some(Value::Null) => {}
+            Some(name @ Value::String(_)) => message["name"] = name.clone(),
+            Some(_) => {
+                let path = format!("messages[{index}].name");
+                return Err(RequestError::invalid_value(&path, "must be a text"));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Copies the reasoning of each sent message, under every name that templates use.
@@ -253,8 +271,7 @@ fn read_messages(
                     tool_names.insert(id, name);
                     calls.push(json!({ "id": id, "type": "function", "function": { "name": name, "arguments": arguments } }));
                 }
-                let text = if field("content").is_null() { String::new() } else { content()? };
-                json!({ "role": "assistant", "content": text, "tool_calls": calls })
+                json!({ "role": "assistant", "content": content()?, "tool_calls": calls })
             }
             _ => return Err(RequestError::invalid_value(&path("tool_calls"), "must be a list, in a message of the `assistant`")),
         });

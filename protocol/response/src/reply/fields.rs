@@ -14,6 +14,9 @@ use serde_json::{Map, Value};
 /// Maximum size of a request body.
 pub const MAX_BODY_BYTES: usize = 1 << 20;
 
+/// The parameters that a greedy answer obeys, whatever their values.
+const SAMPLING_ONLY: [&str; 5] = ["min_p", "seed", "temperature", "top_k", "top_p"];
+
 /// The type of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -75,20 +78,17 @@ impl Fields {
         Self::parse(body)?.checked()
     }
 
-    /// Like [`Self::read`], but first removes the invalid and unsupported parameters that an answer
-    /// can do without. [`Self::finish`] reports them. With `strict_sampling`, sampling parameters
-    /// are not among them.
+    /// Like [`Self::read`], but first removes the invalid and unsupported parameters that servers before
+    /// release 0.3.0 answered without. [`Self::finish`] reports them.
     ///
     /// # Errors
     /// As [`Self::read`], for the remaining parameters.
-    pub fn read_leniently(body: &[u8], strict_sampling: bool) -> Result<Self, RequestError> {
-        Self::parse(body)?
-            .skip_unusable(strict_sampling, &[])
-            .checked()
+    pub fn read_leniently(body: &[u8]) -> Result<Self, RequestError> {
+        Self::parse(body)?.skip_unusable(&[]).checked()
     }
 
     /// Removes the parameters that [`Self::read_leniently`] does, apart from the `obeyed` ones.
-    pub(super) fn skip_unusable(mut self, strict_sampling: bool, obeyed: &[&str]) -> Self {
+    pub(super) fn skip_unusable(mut self, obeyed: &[&str]) -> Self {
         let tools = self.get("tools").and_then(Value::as_array);
         let has_tools = tools.is_some_and(|tools| !tools.is_empty());
         self.values.retain(|name, value| {
@@ -98,8 +98,7 @@ impl Fields {
                 "tool_choice" if has_tools => false,
                 // With 0, llama.cpp only fills its cache, but every answer here has a token.
                 "n_predict" if value.as_f64() == Some(0.0) => true,
-                _ => Parameter::named(name)
-                    .is_some_and(|parameter| parameter.is_skipped(value, strict_sampling)),
+                _ => Parameter::named(name).is_some_and(|parameter| parameter.is_skipped(value)),
             };
             if is_ignored {
                 self.ignored.push(name.clone());
@@ -362,37 +361,46 @@ impl Fields {
         }
     }
 
-    /// Checks the remaining fields and returns the names of those that are ignored.
+    /// Checks the remaining fields, and returns those that are ignored. `is_sampled` says whether the
+    /// temperature was consumed.
     ///
     /// # Errors
-    /// A field is unsupported and cannot safely be ignored. With `strict`, this includes sampling
-    /// parameters.
-    pub fn finish(self, strict: bool) -> Result<Vec<String>, RequestError> {
-        let mut ignored = self.ignored;
+    /// A field is unsupported, and no release ignores it.
+    pub(super) fn finish(self, is_sampled: bool) -> Result<IgnoredFields, RequestError> {
+        let temperature = self.get("temperature").and_then(Value::as_f64);
+        // A temperature is stored in thousandths, so a smaller one asks for the greedy answer.
+        let is_positive = |it: f64| (it * f64::from(TEMPERATURE_PARTS)).round() > 0.0;
+        let wants_sampling = is_sampled || temperature.is_some_and(is_positive);
+        let has_effect = |name: &String| {
+            Parameter::named(name).is_none_or(|it| !matches!(it.fallback, Fallback::Drop))
+        };
+        let mut needed: Vec<String> = self.ignored.iter().cloned().filter(has_effect).collect();
+        let mut names = self.ignored;
         for (name, value) in self.values {
             let fallback = match Parameter::named(&name) {
                 Some(parameter) if parameter.is_neutral(&value) => Fallback::Drop,
                 Some(parameter) => parameter.fallback,
                 None => Fallback::Report,
             };
-            match fallback {
-                Fallback::Drop => {}
+            let is_needed = match fallback {
+                Fallback::Drop => continue,
                 Fallback::Refuse(hint) => {
                     return Err(RequestError::unsupported_parameter(&name, hint));
                 }
-                Fallback::ReportUnlessStrict if strict => {
-                    let text =
-                        format!("`{name}` is not supported here: this server uses greedy decoding");
-                    return Err(RequestError::invalid_field(
-                        "unsupported_value",
-                        &name,
-                        text,
-                    ));
-                }
-                Fallback::Report | Fallback::ReportUnlessStrict => ignored.push(name),
-            }
+                Fallback::Sampler(_) => wants_sampling || !SAMPLING_ONLY.contains(&name.as_str()),
+                Fallback::Report => name == "reasoning_effort",
+            };
+            needed.extend(is_needed.then(|| name.clone()));
+            names.push(name);
         }
-        ignored.sort();
-        Ok(ignored)
+        names.sort();
+        Ok(IgnoredFields { names, needed })
     }
+}
+
+/// The fields of a request that no reader consumed.
+pub(super) struct IgnoredFields {
+    pub names: Vec<String>,
+    /// Those without which the answer may not be the requested one.
+    pub needed: Vec<String>,
 }

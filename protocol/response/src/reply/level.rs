@@ -1,6 +1,6 @@
 //! Defines the level of a response: the oldest release whose verifier must accept it.
 //!
-//! Everything that an earlier verifier would reject depends on this level, and on no other switch.
+//! Servers answer only at the newest level. The others are for stored responses and logs.
 //! Code asks one of the level's questions, such as [`VerifierLevel::has_grammar_2`], so that this
 //! file lists what each release added.
 
@@ -26,7 +26,7 @@ pub const OLDEST_VERIFIER: &str = "oldest_verifier";
 pub enum VerifierLevel {
     /// Release 0.2.0.
     V0_2_0,
-    /// Release 0.2.1.
+    /// Release 0.2.1. A stored response that names no level has this one, or the one before.
     #[default]
     V0_2_1,
     /// Release 0.2.2.
@@ -58,18 +58,6 @@ impl VerifierLevel {
     /// Whether schemas and strict tools follow grammar 2.
     #[must_use]
     pub fn has_grammar_2(self) -> bool {
-        self >= Self::V0_2_1
-    }
-
-    /// Whether an answer's own proof may wait until a client asks for it.
-    #[must_use]
-    pub fn defers_own_proofs(self) -> bool {
-        self >= Self::V0_2_1
-    }
-
-    /// Whether a reranker truncates documents that it could take whole.
-    #[must_use]
-    pub fn truncates_documents(self) -> bool {
         self >= Self::V0_2_1
     }
 
@@ -132,6 +120,23 @@ impl VerifierLevel {
     #[must_use]
     pub fn is_announced(self) -> bool {
         self >= Self::V0_2_2
+    }
+
+    /// Checks that a server answers at this level, which a request or a setting has named.
+    ///
+    /// # Errors
+    /// It is not the newest.
+    pub fn check_served(self) -> Result<(), RequestError> {
+        if self == Self::NEWEST {
+            return Ok(());
+        }
+        let text = format!(
+            "`{OLDEST_VERIFIER}` cannot be {self}, which drops parts of a request: remove it, and \
+             use a verifier of release {} or later",
+            Self::NEWEST
+        );
+        let code = "unsupported_value";
+        Err(RequestError::invalid_field(code, OLDEST_VERIFIER, text))
     }
 
     /// Consumes the level that a request names.

@@ -133,6 +133,10 @@ pub(crate) fn read_content(
 ) -> Result<String, MessageError> {
     match message.get("content") {
         Some(Value::String(text)) => Ok(text.clone()),
+        // An answer that ended while the model reasoned has no content, and clients send it back.
+        None | Some(Value::Null) if message.get("role").is_some_and(|it| it == "assistant") => {
+            Ok(String::new())
+        }
         Some(Value::Array(parts)) => match texts_of(parts) {
             Some(texts) => Ok(texts.join("\n")),
             None => invalid(

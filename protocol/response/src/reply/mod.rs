@@ -25,6 +25,7 @@ mod level;
 mod logprobs;
 mod markers;
 pub mod messages;
+mod obedience;
 mod output;
 mod overlap;
 mod pair;

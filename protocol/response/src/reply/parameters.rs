@@ -35,12 +35,13 @@ enum Schema {
 pub enum Fallback {
     /// It cannot change the answer, so it is dropped.
     Drop,
-    /// It is listed in `ignored`.
+    /// It belongs to another route, or no model has such a setting. It is listed in `ignored`.
     Report,
-    /// It only tunes sampling. It is listed in `ignored`, or refused under `--sampling strict`.
-    ReportUnlessStrict,
-    /// The client would get something other than it asked for. The request is refused with this
-    /// hint if the parameter is essential, or under `--strict-parameters`.
+    /// It is listed in `ignored`, and a server refuses the request with this hint if the answer
+    /// could depend on it.
+    Sampler(&'static str),
+    /// The client would get something other than it asked for, so a server refuses the request with
+    /// this hint.
     Refuse(&'static str),
 }
 
@@ -52,8 +53,8 @@ pub struct Parameter {
     neutral_values: &'static [&'static str],
     /// The handling of any other value, unless the server supports it.
     pub fallback: Fallback,
-    /// Whether an invalid or refused value fails the request even without `--strict-parameters`.
-    /// Only parameters for which every release did so may be essential.
+    /// Whether an invalid or refused value fails the request in every release. Servers before 0.3.0
+    /// answered without the other parameters.
     is_essential: bool,
 }
 
@@ -93,9 +94,10 @@ const fn sampler(
     name: &'static str,
     schema: Schema,
     neutral_values: &'static [&'static str],
+    hint: &'static str,
 ) -> Parameter {
     Parameter {
-        fallback: Fallback::ReportUnlessStrict,
+        fallback: Fallback::Sampler(hint),
         ..reported(name, schema, neutral_values)
     }
 }
@@ -156,6 +158,15 @@ const NO_OTHER_END: &str = "an answer ends at an end token, at `stop` or at `max
 const NO_ADAPTERS: &str = "register the model with its adapter, and request that model";
 const NO_TRUNCATION: &str = "prompts are not truncated: shorten the prompt in the client";
 const NO_TEMPLATE: &str = "only the template that the model id covers is used: remove it";
+const ONLY_GREEDY: &str =
+    "this server gives only this model's greedy answer: set `temperature` to 0";
+const NO_LIMITS: &str = "`top_k` can be at most 100, and the limits on sampling need an int16 decoder \
+                         with public weights and layer groups, which no upstream serves";
+const NO_REPETITION: &str = "it must be from 0.1 to 10, and needs an int16 decoder with public \
+                             weights and layer groups, which no upstream serves";
+const FIXED_TEXT: &str = "a proof fixes how an answer's tokens become text: remove it, and use \
+                          `return_token_ids`";
+const FIXED_PROMPT: &str = "send the prompt as token ids to /v1/completions";
 const NOT_AVAILABLE: &str = "this server has no such feature: remove it";
 
 const PARAMETERS: &[Parameter] = &[
@@ -194,16 +205,16 @@ const PARAMETERS: &[Parameter] = &[
         &[r#"{"type":"text"}"#],
         NO_SCHEMA,
     ),
-    sampler("seed", ANY_INTEGER, &["-1"]),
+    sampler("seed", ANY_INTEGER, &["-1"], ONLY_GREEDY),
     harmless("service_tier", Text),
     harmless("store", Boolean),
     essential("stream", Boolean, &["false"]),
     refused("suffix", Text, &["\"\""], NO_SUFFIX),
-    sampler("temperature", Number(0.0, 2.0), &["0"]),
+    sampler("temperature", Number(0.0, 2.0), &["0"], ONLY_GREEDY),
     unsupported("tool_choice", Any, &["\"none\"", "\"auto\""], NO_TOOLS),
     refused("tools", List, &["[]"], NO_TOOLS),
     refused("top_logprobs", ALTERNATIVES, &["0"], NO_LOGPROBS),
-    sampler("top_p", PROBABILITY, &["1"]),
+    sampler("top_p", PROBABILITY, &["1"], NO_LIMITS),
     reported(
         "verbosity",
         Word(&["low", "medium", "high"]),
@@ -220,6 +231,7 @@ const PARAMETERS: &[Parameter] = &[
     reported("truncation", Word(&["auto", "disabled"]), &["\"disabled\""]),
     // Parameters of llama.cpp and vLLM.
     reported("add_generation_prompt", Boolean, &[]),
+    unsupported("add_special_tokens", Boolean, &[], FIXED_PROMPT),
     unsupported("allowed_token_ids", List, &[], USE_BIAS),
     unsupported("bad_words", List, &["[]"], USE_BIAS),
     harmless("cache_prompt", Boolean),
@@ -227,47 +239,89 @@ const PARAMETERS: &[Parameter] = &[
     unsupported("chat_template", Text, &[], NO_TEMPLATE),
     reported("chat_template_kwargs", Object, &[]),
     reported("continue_final_message", Boolean, &[]),
-    sampler("dry_multiplier", NOT_NEGATIVE, &["0"]),
-    sampler("dynatemp_range", ANY_NUMBER, &["0"]),
+    sampler("dry_multiplier", NOT_NEGATIVE, &["0"], NOT_AVAILABLE),
+    sampler("dynatemp_range", ANY_NUMBER, &["0"], NOT_AVAILABLE),
     unsupported("grammar", Text, &["\"\""], NO_SCHEMA),
     unsupported("guided_choice", Any, &[], NO_SCHEMA),
     unsupported("guided_grammar", Any, &[], NO_SCHEMA),
     unsupported("guided_json", Any, &[], NO_SCHEMA),
     unsupported("guided_regex", Any, &[], NO_SCHEMA),
+    unsupported("guided_whitespace_pattern", Text, &[], NOT_AVAILABLE),
     harmless("id_slot", ANY_INTEGER),
     unsupported("ignore_eos", Boolean, &["false"], NO_OTHER_END),
+    unsupported("include_reasoning", Boolean, &["true"], FIXED_TEXT),
+    unsupported(
+        "include_stop_str_in_output",
+        Boolean,
+        &["false"],
+        FIXED_TEXT,
+    ),
     unsupported("json_schema", Any, &[], NO_SCHEMA),
+    unsupported("length_penalty", ANY_NUMBER, &["1"], NOT_AVAILABLE),
+    unsupported("logits_processors", List, &["[]"], NOT_AVAILABLE),
     unsupported("lora", List, &["[]"], NO_ADAPTERS),
-    sampler("min_p", PROBABILITY, &["0"]),
+    sampler("min_p", PROBABILITY, &["0"], NO_LIMITS),
     unsupported("min_tokens", COUNT, &["0"], NO_OTHER_END),
-    sampler("mirostat", Integer(0.0, 2.0), &["0"]),
+    sampler("mirostat", Integer(0.0, 2.0), &["0"], NOT_AVAILABLE),
     reported("n_predict", COUNT_OR_UNSET, &[]),
     unsupported("n_probs", COUNT, &["0"], "use `logprobs`"),
+    unsupported("prompt_embeds", Any, &[], FIXED_PROMPT),
     unsupported("prompt_logprobs", Any, &[], "use `logprobs` and `echo`"),
-    sampler("repeat_penalty", NOT_NEGATIVE, &["1"]),
-    sampler("repetition_penalty", NOT_NEGATIVE, &["1"]),
+    sampler(
+        "repeat_penalty",
+        NOT_NEGATIVE,
+        &["1"],
+        "use `repetition_penalty`",
+    ),
+    sampler("repetition_penalty", NOT_NEGATIVE, &["1"], NO_REPETITION),
+    unsupported("repetition_detection", Object, &["{}"], NO_OTHER_END),
+    unsupported(
+        "return_tokens_as_token_ids",
+        Boolean,
+        &["false"],
+        FIXED_TEXT,
+    ),
+    unsupported("skip_special_tokens", Boolean, &["true"], FIXED_TEXT),
+    unsupported(
+        "spaces_between_special_tokens",
+        Boolean,
+        &["true"],
+        FIXED_TEXT,
+    ),
     unsupported("stop_token_ids", List, &["[]"], NO_OTHER_END),
+    unsupported(
+        "structural_tag",
+        Any,
+        &[],
+        "use `response_format` or strict tools",
+    ),
     unsupported("structured_outputs", Any, &[], NO_SCHEMA),
+    unsupported(
+        "thinking_token_budget",
+        Any,
+        &[],
+        "use `reasoning_effort` and `max_tokens`",
+    ),
     // Greedy decoding obeys a `top_k` of 1, and the other two values turn it off.
-    sampler("top_k", COUNT_OR_UNSET, &["-1", "0", "1"]),
-    sampler("top_n_sigma", ANY_NUMBER, &["-1", "0"]),
+    sampler("top_k", COUNT_OR_UNSET, &["-1", "0", "1"], NO_LIMITS),
+    sampler("top_n_sigma", ANY_NUMBER, &["-1", "0"], NOT_AVAILABLE),
     unsupported("truncate_prompt_tokens", ANY_INTEGER, &[], NO_TRUNCATION),
-    sampler("typical_p", PROBABILITY, &["1"]),
+    sampler("typical_p", PROBABILITY, &["1"], NOT_AVAILABLE),
     unsupported("use_beam_search", Boolean, &["false"], NOT_AVAILABLE),
-    sampler("xtc_probability", PROBABILITY, &["0"]),
+    unsupported("vllm_xargs", Object, &["{}"], NOT_AVAILABLE),
+    sampler("xtc_probability", PROBABILITY, &["0"], NOT_AVAILABLE),
     // Obelysk's own parameter.
     refused("token_choices", List, &["[]"], NO_CHOICES),
 ];
 
 /// The fields of the three APIs that change an answer, but that [`PARAMETERS`] leaves to their readers.
-const FIELDS_WITH_EFFECT: [&str; 9] = [
+const FIELDS_WITH_EFFECT: [&str; 8] = [
     "instructions",
     "previous_response_id",
     "seed_key",
     "seed_nonce",
     "stop",
     "stop_sequences",
-    "structural_tag",
     "system",
     "thinking",
 ];
@@ -316,11 +370,11 @@ impl Parameter {
         Err(RequestError::invalid_field(code, self.name, text))
     }
 
-    /// Whether a lenient server answers without the parameter, because it cannot use this value.
-    pub fn is_skipped(&self, value: &mut Value, strict_sampling: bool) -> bool {
+    /// Whether a server before release 0.3.0 answers without the parameter, because it cannot use
+    /// this value.
+    pub fn is_skipped(&self, value: &mut Value) -> bool {
         match self.fallback {
             _ if self.is_essential => false,
-            Fallback::ReportUnlessStrict if strict_sampling => false,
             Fallback::Refuse(_) => !self.is_neutral(value),
             _ => self.check(value).is_err(),
         }

@@ -97,6 +97,17 @@ pub struct Completion {
 }
 
 impl Prompt {
+    /// Returns the chat that a server makes of these messages, but with any roles.
+    #[must_use]
+    pub fn of_messages(messages: &[Message]) -> Self {
+        let mut chat = Chat {
+            level: VerifierLevel::NEWEST,
+            ..Chat::default()
+        };
+        chat.conversation.messages = messages.iter().map(|it| json!(it)).collect();
+        Self::Conversation(chat)
+    }
+
     /// Tokenises the prompt. A template that inserts the date must have been given the time.
     ///
     /// # Errors
@@ -174,7 +185,7 @@ impl Prompt {
             begin_content(&mut text, tokenizer);
             return Ok(tokenise(&text)?.into());
         }
-        let is_inline = dialect != Dialect::Current;
+        let is_inline = !dialect.separates_reasoning();
         if !format.rules.has_tools() {
             if is_inline {
                 format.syntax = Syntax::Plain;

@@ -3,6 +3,7 @@
 use super::api::Api;
 use super::dialect::Dialect;
 use super::error::RequestError;
+use super::level::VerifierLevel;
 use super::prompt::Prompt;
 use super::request::{self, LeveledFields, RequestRules};
 use super::translation::translate_saved;
@@ -43,7 +44,7 @@ pub fn prompt_warnings(
 }
 
 fn read_prompt(body: &[u8], dialect: Dialect) -> Result<Prompt, RequestError> {
-    let api = if read_fields(body)?.fields.get("input").is_some() {
+    let api = if read_fields(body, dialect)?.fields.get("input").is_some() {
         Api::Responses
     } else if overlap::is_only_for_messages(body) {
         Api::Messages
@@ -52,7 +53,7 @@ fn read_prompt(body: &[u8], dialect: Dialect) -> Result<Prompt, RequestError> {
     };
     let LeveledFields {
         mut fields, level, ..
-    } = read_fields(&translate_saved(api, body)?)?;
+    } = read_fields(&translate_saved(api, body)?, dialect)?;
     if fields.get("prompt").is_some() && fields.get("messages").is_none() {
         let several = |_| {
             RequestError::invalid_field(
@@ -69,16 +70,24 @@ fn read_prompt(body: &[u8], dialect: Dialect) -> Result<Prompt, RequestError> {
     }
 }
 
-/// Returns the names of the parameters that [`rebuild_prompt`] leaves out, as the server does,
+/// Returns the names of the parameters that [`rebuild_prompt`] leaves out, as earlier servers do,
 /// because they are invalid or unsupported. The request's author may have meant another prompt.
 ///
 /// # Errors
 /// The body is not a JSON object, or the server would refuse one of its values.
 pub fn skipped_parameters(body: &[u8]) -> Result<Vec<String>, RequestError> {
-    Ok(read_fields(body)?.fields.skipped().to_vec())
+    Ok(read_fields(body, Dialect::Current)?
+        .fields
+        .skipped()
+        .to_vec())
 }
 
-/// Reads a request at the level that it names or needs, and else at the default one.
-fn read_fields(body: &[u8]) -> Result<LeveledFields, RequestError> {
-    LeveledFields::read(body, RequestRules::default())
+/// Reads a request at the level that it names or needs, and else at the default one of the
+/// dialect's release.
+fn read_fields(body: &[u8], dialect: Dialect) -> Result<LeveledFields, RequestError> {
+    let mut rules = RequestRules::default();
+    if dialect == Dialect::Current {
+        rules.level = VerifierLevel::NEWEST;
+    }
+    LeveledFields::read(body, rules)
 }

@@ -7,7 +7,7 @@ use super::default_sampling::DefaultSampling;
 use super::dialect::Dialect;
 use super::encoders::EncoderOptions;
 use super::error::RequestError;
-use super::fields::{Fields, Kind, SeedSource, TokenOptions};
+use super::fields::{Fields, IgnoredFields, Kind, SeedSource, TokenOptions};
 use super::level::{self, VerifierLevel};
 use super::parameters::{MAX_CHOICES, UNSET};
 use super::prompt::{EncodedPrompt, Prompt};
@@ -31,11 +31,9 @@ const MAX_PROMPTS: usize = 2048;
 /// Maximum number of answers in one response.
 pub const MAX_ANSWERS: usize = MAX_PROMPTS * MAX_CHOICES;
 
-/// The server's settings that affect how a request is read.
+/// The way in which a request is read. The default is that of the servers of release 0.2.2.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RequestRules {
-    /// Whether sampling parameters that are not obeyed fail the request.
-    pub strict_sampling: bool,
     /// Whether every invalid or unsupported parameter fails the request.
     pub strict_parameters: bool,
     /// The conventions for chats.
@@ -44,6 +42,16 @@ pub struct RequestRules {
     pub level: VerifierLevel,
     /// The seed for a request that samples and has none. A server chooses it anew for each.
     pub random_seed: u64,
+}
+
+impl RequestRules {
+    /// The rules of this release's servers, which then also call [`Request::check_obeyed`].
+    pub const SERVED: Self = Self {
+        strict_parameters: true,
+        dialect: Dialect::Current,
+        level: VerifierLevel::NEWEST,
+        random_seed: 0,
+    };
 }
 
 /// A parsed inference request.
@@ -100,6 +108,8 @@ pub struct Request {
     pub choices_per_prompt: usize,
     /// Names of the fields that were ignored.
     pub ignored: Vec<String>,
+    /// Those of them, apart from strict tools, without which the answer may not be the requested one.
+    pub(super) needed: Vec<String>,
     /// Whether strict tools are left for [`Self::constrain`].
     pub has_strict_tools: bool,
     /// Whether release 0.2.0 tries to constrain a demanded call, in [`Self::constrain_call`].
@@ -165,24 +175,6 @@ impl Request {
         self.names_level || self.level.is_announced()
     }
 
-    /// Returns the request with the grammar of its level. One that release 0.2.0 refuses gets the
-    /// next level instead. This can change the prompts, and can block for a moment.
-    ///
-    /// # Errors
-    /// The request names a level that cannot have its schema.
-    #[doc(hidden)]
-    pub fn with_grammar_of_level(mut self) -> Result<Self, RequestError> {
-        if self.level.has_grammar_2() {
-            return Ok(self);
-        }
-        if let Some(released) = self.released() {
-            return Ok(released);
-        }
-        let named = self.names_level.then_some(self.level);
-        self.level = VerifierLevel::V0_2_1.required_by(response_format::NAME, named)?;
-        Ok(self)
-    }
-
     /// Like [`Self::constrain`], and gives the constraint the limits of the request's level.
     ///
     /// # Errors
@@ -240,7 +232,7 @@ impl LeveledFields {
         }
         if !rules.strict_parameters {
             let obeyed = level.composes_options().then_some(&VLLM_PARAMETERS[..]);
-            fields = fields.skip_unusable(rules.strict_sampling, obeyed.unwrap_or_default());
+            fields = fields.skip_unusable(obeyed.unwrap_or_default());
         }
         Ok(Self {
             fields: fields.checked()?,
@@ -367,7 +359,7 @@ pub fn read_request(
     let user_fields =
         ["safety_identifier", "user"].map(|name| fields.take::<String>(name, "a text"));
     let [safety_identifier, user] = user_fields;
-    Ok(Request {
+    let mut request = Request {
         kind,
         model,
         prompts,
@@ -409,8 +401,13 @@ pub fn read_request(
         has_strict_call,
         has_long_masks: abilities.can_compose,
         choices_per_prompt,
-        ignored: [fields.finish(rules.strict_sampling)?, ignored].concat(),
-    })
+        ignored,
+        needed: Vec::new(),
+    };
+    let IgnoredFields { names, needed } = fields.finish(sampling.is_some())?;
+    request.ignored.splice(..0, names);
+    request.needed = needed;
+    Ok(request)
 }
 
 fn parse_stops(fields: &mut Fields) -> Result<Vec<String>, RequestError> {

@@ -154,7 +154,7 @@ pub(super) fn warnings(chat: &Chat, tokens: ControlTokens<'_>) -> Warnings {
         WholeChat::new(chat, tokens).and_then(|whole| Survey::of(&whole.chat, tokens))
     };
     let mut warnings = Warnings::default();
-    let remedy = "set `oldest_verifier` to 0.2.2";
+    let remedy = "use a server of release 0.3.0 or later";
     let Ok(survey) = survey else {
         let text = "the chat template fails on a small change of the texts, so it is not known \
                     whether the model got all of them";

@@ -53,7 +53,7 @@ pub fn translate_saved(api: Api, body: &[u8]) -> Result<Vec<u8>, RequestError> {
         return Ok(body.to_vec());
     }
     // A lenient reading would drop the constraints that only some levels obey.
-    let fields = Fields::read(body).or_else(|_| Fields::read_leniently(body, false))?;
+    let fields = Fields::read(body).or_else(|_| Fields::read_leniently(body))?;
     Ok(translate_fields(api, fields, body, &|_| None)?.0)
 }
 

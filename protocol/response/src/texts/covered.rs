@@ -218,11 +218,11 @@ impl Checker<'_> {
         let invalid = |error: &dyn ToString| CheckError::Messages(error.to_string());
         // The server's reading has reasoning and calls. Batch files also allow other roles.
         let body = json!({ "model": "", "messages": list }).to_string();
-        let rules = RequestRules::default();
+        let rules = RequestRules::SERVED;
         let prompt = match read_request(Kind::Chat, body.as_bytes(), rules, |_| Abilities::ALL) {
             Ok(mut request) => request.prompts.swap_remove(0).0,
             Err(error) => {
-                Prompt::Messages(messages::read(list, Roles::Any).map_err(|_| invalid(&error))?)
+                Prompt::of_messages(&messages::read(list, Roles::Any).map_err(|_| invalid(&error))?)
             }
         };
         let template = self.files.template()?.ok_or(CheckError::NoTemplate)?;

@@ -33,7 +33,7 @@ pub(super) fn is_for_encoder(fields: &Fields, response: &Value) -> bool {
 
 /// Reads a request for the task that it and the kind of model determine.
 fn read_request(body: &[u8], is_classifier: bool) -> Result<Request, ResponseError> {
-    let fields = Fields::read_leniently(body, false).map_err(unusable_request)?;
+    let fields = Fields::read_leniently(body).map_err(unusable_request)?;
     let task = match fields.get("input") {
         None => EncoderTask::Rerank,
         Some(_) if is_classifier => EncoderTask::Classify,
@@ -131,6 +131,7 @@ impl Exchange {
             choices: statements.iter().zip(&answers).map(choice).collect(),
             unverified: comparison.unverified,
             waived,
+            disobeyed: request.disobeyed().map(str::to_owned).collect(),
             ignored: request.ignored,
             warnings,
         })

@@ -116,7 +116,7 @@ impl Exchange {
             created: 0,
             warnings,
         };
-        let fields = Fields::read_leniently(request, false).map_err(unusable_request)?;
+        let fields = Fields::read_leniently(request).map_err(unusable_request)?;
         let may_be_encoder = options.api.is_none_or(|api| api.kind() == Kind::Embedding);
         if may_be_encoder && is_for_encoder(&fields, &received.json) {
             exchange.read_encoder(&received)?;

@@ -5,7 +5,9 @@ use super::error::{Mismatch, ResponseError, malformed, unusable_request};
 use super::verdict::Findings;
 use super::{Exchange, MAX_SKEW_SECONDS, VerifiedChoice, VerifiedMessage};
 use crate::loaded_tokenizer::LoadedTokenizer;
-use crate::reply::{Abilities, Dialect, EncodedPrompt, Kind, Request, RequestError, STRICT, Terms};
+use crate::reply::{
+    Abilities, Dialect, EncodedPrompt, Kind, Request, RequestError, STRICT, Terms, VerifierLevel,
+};
 use crate::schema::{Constraint, Vocabulary};
 use crate::warnings::{WarningCode, Warnings};
 use obelysk_protocol::circuit::lists::{TokenMask, check_model, supports_decoding};
@@ -267,6 +269,9 @@ impl<'a> Replay<'a> {
             security_bits: bits.fold(f64::INFINITY, f64::min),
             choices,
             unverified,
+            disobeyed: (self.request.disobeyed().map(str::to_owned))
+                .filter(|name| self.unobeyable.contains(name))
+                .collect(),
             waived,
             ignored,
             warnings: self.warnings(&answers),
@@ -276,7 +281,7 @@ impl<'a> Replay<'a> {
     /// The server chooses its dialect, so none may turn a call that the model only thought about
     /// into a real one.
     fn check_calls(&self, answers: &[Answer<'_>]) -> Result<(), ResponseError> {
-        if self.request.dialect == Dialect::Current {
+        if self.request.dialect.separates_reasoning() {
             return Ok(());
         }
         let mut current = Replay::new(self.exchange, self.model, self.terms, Dialect::Current)?;
@@ -361,7 +366,9 @@ impl<'a> Replay<'a> {
             "the answer follows grammar 1, which forbids some valid JSON, so a value may differ \
              from the one that the model meant",
         );
-        warnings.add_all(WarningCode::EARLIER_DIALECT, self.request.dialect.warning());
+        let by_level = Dialect::Unnamed.warning().filter(|_| self.chose_level());
+        let earlier = self.request.dialect.warning().or(by_level);
+        warnings.add_all(WarningCode::EARLIER_DIALECT, earlier);
         if let Some(template) = &self.model.template {
             let template = template.clone().at_time(self.exchange.created);
             for (prompt, _) in &self.request.prompts {
@@ -370,6 +377,17 @@ impl<'a> Replay<'a> {
         }
         warnings.append(&self.request.terms().warnings(options.default_sampling));
         warnings
+    }
+
+    /// Whether the server chose an earlier level, at which the request has other prompts.
+    fn chose_level(&self) -> bool {
+        if self.request.names_level || self.request.level == VerifierLevel::NEWEST {
+            return false;
+        }
+        let mut terms = self.terms;
+        terms.level = Some(VerifierLevel::NEWEST);
+        let newest = Self::new(self.exchange, self.model, terms, self.request.dialect);
+        !newest.is_ok_and(|newest| self.has_prompts(&newest.prompts))
     }
 
     /// Whether the answer is greedy, although the sampling that the caller expects would apply.

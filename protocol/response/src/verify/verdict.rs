@@ -75,6 +75,8 @@ pub(super) struct Findings {
     pub unverified: Unverified,
     pub waived: Vec<String>,
     pub ignored: Vec<String>,
+    /// Those of `ignored` that could have changed the answer.
+    pub disobeyed: Vec<String>,
     /// The warnings other than those about parameters.
     pub warnings: Warnings,
 }
@@ -89,7 +91,7 @@ impl Exchange {
         let mut warnings = findings.warnings;
         for (code, names) in [
             (WarningCode::WAIVED_PARAMETER, &findings.waived),
-            (WarningCode::IGNORED_PARAMETER, &findings.ignored),
+            (WarningCode::IGNORED_PARAMETER, &findings.disobeyed),
         ] {
             if !names.is_empty() {
                 let names: Vec<String> = names.iter().map(|name| printable(name)).collect();

@@ -2,13 +2,28 @@
 
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
-use obelysk_response::reply::{Fields, Kind, TokenOptions};
+use obelysk_response::reply::{
+    Abilities, Fields, Kind, Request, RequestRules, TokenOptions, read_request,
+};
+
+/// Reads a completion with these fields, for a model that can at most sample.
+fn read(fields: &str, logit_fraction: Option<u8>) -> Result<Request, String> {
+    let body = fields.replacen('{', r#"{"model": "m", "prompt": "a","#, 1);
+    let rules = RequestRules {
+        random_seed: 77,
+        ..RequestRules::SERVED
+    };
+    let abilities = |_: &str| Abilities {
+        logit_fraction,
+        ..Abilities::default()
+    };
+    read_request(Kind::Completion, body.as_bytes(), rules, abilities).map_err(|error| error.param)
+}
 
 fn ignored_fields(body: &str, strict: bool) -> Result<Vec<String>, String> {
-    Fields::read(body.as_bytes())
-        .unwrap()
-        .finish(strict)
-        .map_err(|error| error.param)
+    let request = read(body, None)?;
+    request.check_obeyed(!strict).map_err(|error| error.param)?;
+    Ok(request.ignored)
 }
 
 #[test]
@@ -18,10 +33,12 @@ fn ignored_fields_are_reported_and_unsupported_fields_are_rejected() {
         ignored_fields(sampled, false).unwrap(),
         ["seed", "stop_sequence", "temperature"]
     );
-    assert_eq!(ignored_fields(sampled, true), Err("seed".to_owned()));
+    assert_eq!(ignored_fields(sampled, true), Err("temperature".to_owned()));
+    // A greedy answer obeys these.
+    let greedy = r#"{"temperature": 0.0001, "top_p": 0.5}"#;
     assert_eq!(
-        ignored_fields(r#"{"temperature": 0.7}"#, true),
-        Err("temperature".to_owned())
+        ignored_fields(greedy, true).unwrap(),
+        ["temperature", "top_p"]
     );
     let llama_cpp_defaults = r#"{"seed": -1, "top_k": 0, "repeat_penalty": 1.0, "grammar": "",
             "logit_bias": [], "n_probs": 0, "cache_prompt": true, "ignore_eos": false}"#;
@@ -51,9 +68,8 @@ fn ignored_fields_are_reported_and_unsupported_fields_are_rejected() {
 #[test]
 fn sampling_follows_the_request_or_falls_back_to_greedy() {
     let parse = |body: &str| {
-        let mut fields = Fields::read(body.as_bytes()).unwrap();
-        let sampling = fields.take_sampling(20, 77);
-        (sampling, fields.finish(false).unwrap())
+        let request = read(body, Some(20)).unwrap();
+        (request.sampling(), request.ignored)
     };
     let sampled = |temperature, seed| Some(Sampling { temperature, seed });
     assert_eq!(

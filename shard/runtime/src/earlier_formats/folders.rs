@@ -81,7 +81,7 @@ pub(crate) fn note_earlier_id(host: &dyn Host, home: &HomeFolder, model: &str, p
     if proved.trees == Some(Trees::Groups) && is_own() {
         host.note(&format!(
             "the proof is for `{model}` with layer groups; if the pinned id is from before release \
-             0.2.0, register the model and prove again with OBELYSK_DEFAULTS=0.1.2"
+             0.2.0, register the model with --trees joint --replace, and prove again"
         ));
     }
 }
@@ -129,7 +129,7 @@ impl Search<'_> {
         if has_later_format && source.is_none() {
             self.host.note(&format!(
                 "if the id is that of release {release}, register the source of `{label}` again \
-                 with OBELYSK_DEFAULTS={release}"
+                 with --replace, and then verify again"
             ));
         }
         let source = source.filter(|_| !quantises_alike).map(Origin::Source);

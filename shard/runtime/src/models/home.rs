@@ -1,7 +1,7 @@
 //! Manages the home folder, which stores registered models in `models/NAME/` and downloads in
 //! `cache/`.
 
-use super::defaults::Defaults;
+use super::defaults::{Defaults, LATEST};
 use super::known;
 use super::model_folder::{ModelFolder, REGISTERED_FILE};
 use crate::error::{Error, RegistrationError};
@@ -38,8 +38,6 @@ const MODELS_FOLDER: &str = "models";
 pub struct HomeFolder {
     root: PathBuf,
     defaults: Defaults,
-    /// Whether the folder was missing or empty when it was resolved.
-    is_new: bool,
 }
 
 impl HomeFolder {
@@ -76,62 +74,26 @@ impl HomeFolder {
             .or_else(|| env_path("OBELYSK_DIR"))
             .or(data_folder);
         let found = found.ok_or(Error::NoHome)?;
-        let root = std::path::absolute(&found)?;
-        let is_new = is_unused(&root);
-        let defaults = Defaults::select(&root, is_new)?;
         Ok(Self {
-            root,
-            defaults,
-            is_new,
+            root: std::path::absolute(&found)?,
+            defaults: LATEST,
         })
     }
 
-    /// Records the defaults of a new folder, once something is stored in it. One command's setting
-    /// must not change a folder that was already in use.
-    pub fn record_defaults(&self) -> Result<(), Error> {
-        if self.is_new && !is_unused(&self.root) {
-            self.defaults.record(&self.root)?;
-        }
-        Ok(())
-    }
-
-    /// Creates a new folder with the record of its defaults. Call this before long work that stores
-    /// files here: without the record, other processes would take it for an earlier release's.
-    pub fn create(&self) -> Result<(), Error> {
-        if self.is_new {
-            std::fs::create_dir_all(&self.root)?;
-            self.defaults.record(&self.root)?;
-        }
-        Ok(())
-    }
-
-    /// Returns the defaults that apply in this folder.
+    /// Returns the defaults with which models are registered here.
     pub fn defaults(&self) -> Defaults {
         self.defaults
     }
 
-    /// Returns the folder in the cache whose models are registered with the recipe of `other`. The
-    /// fidelity gate stays this folder's, because a prover may have chosen the recipe.
+    /// Returns the folder in the cache whose models are registered with the recipe of `other`.
     #[cfg(feature = "prover")]
-    pub(crate) fn recipe_cache(&self, other: &Defaults) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn recipe_cache(&self, other: &Defaults) -> Self {
         Self {
             root: self.cache().join("recipes").join(other.name()),
-            defaults: Defaults {
-                refuses_low_fidelity: self.defaults.refuses_low_fidelity,
-                ..*other
-            },
-            is_new: false,
+            defaults: *other,
         }
-    }
-
-    /// Returns this folder with the defaults of another, which [`Defaults::name`] names.
-    #[cfg(feature = "prover")]
-    pub(crate) fn with_defaults(&self, name: &str) -> Option<Self> {
-        Some(Self {
-            root: self.root.clone(),
-            defaults: Defaults::named(name)?,
-            is_new: false,
-        })
     }
 
     /// Records that a model was registered on first use, so that the user chose no option of it.
@@ -360,7 +322,6 @@ impl HomeFolder {
     ) -> Result<ModelFolder, Error> {
         let target = self.model(name)?;
         std::fs::create_dir_all(self.models())?;
-        self.record_defaults()?;
         self.remove_stale_staging();
         // The folder may receive hidden weights, so only the owner may read it.
         let owner_only = std::os::unix::fs::PermissionsExt::from_mode(0o700);
@@ -395,11 +356,6 @@ impl HomeFolder {
         obelysk_files::rename(&new_model, &target)?;
         Ok(ModelFolder::open_any(&target)?)
     }
-}
-
-/// Returns whether a folder is missing or empty.
-fn is_unused(folder: &Path) -> bool {
-    !folder.exists() || std::fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_none())
 }
 
 #[cfg(feature = "prover")]

@@ -56,7 +56,7 @@ pub(super) fn with_id(id: &Digest) -> impl Iterator<Item = &'static KnownModel> 
 
 /// Returns the known model with this id, or of this preset unless a registered model or a path has
 /// its name. A preset has the id `preferred` if that is one of its own, and otherwise that of the
-/// home folder's defaults.
+/// latest recipe.
 pub fn find(
     home: &HomeFolder,
     model: &str,
@@ -82,7 +82,6 @@ impl KnownModel {
     /// # Errors
     /// The cache cannot be written.
     pub fn open(&self, host: &dyn Host, home: &HomeFolder) -> Result<ModelFolder, Error> {
-        home.create()?;
         // Verdicts name a model after its folder.
         let cache = home.cache().join("known");
         let folder = cache.join(self.model_id).join(self.preset);

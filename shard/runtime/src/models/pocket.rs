@@ -32,7 +32,6 @@ const FILES: [(&str, &[u8]); 7] = [
 
 /// Writes the model's files to the cache unless they are already there, and returns their folder.
 pub fn folder(home: &HomeFolder) -> Result<PathBuf, Error> {
-    home.create()?;
     let folder = home.cache().join(POCKET);
     std::fs::create_dir_all(&folder)?;
     for (name, bytes) in FILES {

@@ -135,7 +135,6 @@ pub fn local_folder(host: &dyn Host, home: &HomeFolder, source: &str) -> Result<
     }
     let dest = cache_folder(home, &source);
     if !dest.exists() {
-        home.create()?;
         fetch_into(host, &source, &dest)?;
     }
     Ok(dest)

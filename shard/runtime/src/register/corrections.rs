@@ -5,14 +5,14 @@
 use super::{Attention, Basis, Precision, RegisterOptions, is_integer_model};
 use crate::host::Host;
 use crate::models::defaults::Defaults;
-use crate::models::home::HomeFolder;
+use crate::models::home::{HomeFolder, name_of};
 use crate::models::model_files::ModelFiles;
 use crate::models::model_folder::ModelFolder;
 use crate::models::{known, sources};
 use obelysk_model::fetch::Source;
 use obelysk_model::import::generation::suppressed_tokens;
 use obelysk_model::import::{ModelConfig, TextTokenizer, is_new_family, read_config};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The finding of `model check`, and the first part of a note, about a registration without them.
 pub(super) const UNCORRECTED: &str = "as in releases before 0.2.2, the registration lacks the source's \
@@ -77,17 +77,36 @@ pub(super) fn omits_corrections(
     }
     let omits = Corrections::of(source)
         .is_some_and(|corrections| existing.is_none_or(|it| corrections.are_missing_from(it)));
-    if omits {
-        let variable = match defaults.obeys_generation_settings {
-            true => "",
-            false => " and OBELYSK_DEFAULTS=0.2.2",
-        };
+    if omits && existing.is_some() {
         host.note(&format!(
-            "{UNCORRECTED}. To obey them, which changes the model id, register it with \
-             --replace{variable}"
+            "{UNCORRECTED}. To obey them, which changes the model id, register it with --replace"
         ));
     }
     omits
+}
+
+/// Says what a registration lacks and how to mend it, if its source is at hand and shows that it was
+/// misread. `given` is the name, preset or `hf:` name by which the user chose it.
+pub fn misreading(home: &HomeFolder, given: &str, model: &ModelFolder) -> Option<String> {
+    let source = home.source_of(model);
+    let source = source.or_else(|| sources::default_name(given).map(|_| given.to_owned()))?;
+    let corrections = Corrections::of(&local_folder(home, &source)?)?;
+    corrections.are_missing_from(model).then(|| {
+        format!(
+            "{UNCORRECTED}. To mend that, which changes the model id, run: obelysk model register \
+             {source} --name {} --replace",
+            name_of(model)
+        )
+    })
+}
+
+/// Returns the files of a folder, preset or `hf:` name, if they are on this machine.
+fn local_folder(home: &HomeFolder, source: &str) -> Option<PathBuf> {
+    let folder = match sources::parse_source(source).ok()? {
+        Source::Folder(folder) => folder,
+        remote => sources::cache_folder(home, &remote),
+    };
+    folder.is_dir().then_some(folder)
 }
 
 /// Returns whether a folder, preset or `hf:` name needs corrections, if its files are on this machine.
@@ -97,11 +116,7 @@ pub(crate) fn was_misread(home: &HomeFolder, source: &str) -> Option<bool> {
     if is_known && !Path::new(source).exists() {
         return Some(false);
     }
-    let folder = match sources::parse_source(source).ok()? {
-        Source::Folder(folder) => folder,
-        remote => sources::cache_folder(home, &remote),
-    };
-    folder.is_dir().then(|| Corrections::of(&folder).is_some())
+    Some(Corrections::of(&local_folder(home, source)?).is_some())
 }
 
 /// Like [`was_misread`], but a source that is not at hand may have been.

@@ -34,6 +34,8 @@ mod trees;
 
 pub use attention::Attention;
 pub use basis::{Basis, BasisGuess};
+#[doc(hidden)]
+pub use corrections::misreading;
 pub use features::FeaturePolicy;
 pub use format::Format;
 pub use groups::GroupDigests;

@@ -1,7 +1,6 @@
 //! Downloads or quantises a model into a folder, without registering it. The output of an earlier
 //! call is recognised, so that a script can repeat it. No other folder is accepted or overwritten.
 
-use super::corrections::omits_corrections;
 use super::finer::FinerOptions;
 use super::{QuantiseRequest, Quantiser, RegisterOptions};
 use crate::Error;
@@ -38,9 +37,6 @@ pub fn fetch_to_folder(
         host.note("fetched already; to look for a newer revision, remove the folder");
         record
     } else {
-        if dest.is_none() {
-            home.create()?;
-        }
         fetch_into(host, source, &folder)?
     };
     if adapter::is_adapter(&folder) {
@@ -98,8 +94,7 @@ pub fn quantise_to_folder(
         dest.file_name().unwrap_or_default().display()
     ));
     let mut quantiser = Quantiser::new(host, source.folder(), resume_folder)
-        .with_finer_options(FinerOptions::new(options))
-        .uncorrected(omits_corrections(host, source.folder(), None, defaults));
+        .with_finer_options(FinerOptions::new(options));
     let quantised = quantiser
         .quantise(request, &staged_model)
         .and_then(|quantised| install(&staged_model, dest).map(|()| quantised));

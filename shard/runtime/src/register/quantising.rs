@@ -71,7 +71,7 @@ pub struct QuantiseRequest {
     pub slice_weights: Option<u64>,
     /// How layer features are treated.
     pub features: FeaturePolicy,
-    /// The defaults of the fidelity gate, and of the options that are `None`.
+    /// The defaults of the options that are `None`.
     pub defaults: Defaults,
 }
 
@@ -430,10 +430,6 @@ fn apply_fidelity_gate(
         }
         Err(low_fidelity) if request.accept_low_fidelity => host.note(&format!(
             "accepted by --accept-low-fidelity: {low_fidelity}"
-        )),
-        Err(low_fidelity) if !request.defaults.refuses_low_fidelity => host.note(&format!(
-            "accepted by the defaults of release {}: {low_fidelity}",
-            crate::models::defaults::version_of(request.defaults.release)
         )),
         Err(low_fidelity) => return Err(RegistrationError::LowFidelity(low_fidelity).into()),
         Ok(()) => {}

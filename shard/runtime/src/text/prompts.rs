@@ -10,6 +10,7 @@ use obelysk_model::chat::{ChatTemplate, Message};
 use obelysk_model::import::TextTokenizer;
 use obelysk_model::infer::InferError;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
+use obelysk_response::reply::{self, Dialect};
 use std::cell::OnceCell;
 
 /// Maximum number of messages in a conversation. Each message takes at least one token.
@@ -109,13 +110,16 @@ impl<'a> PromptEncoder<'a> {
         }
     }
 
-    /// Tokenises a conversation up to the start of the model's reply.
+    /// Tokenises a conversation up to the start of the model's reply, as `serve` does.
     pub fn encode_conversation(&self, messages: &[Message]) -> Result<Vec<u32>, Error> {
         if messages.is_empty() || messages.len() > MAX_MESSAGES {
             return Err(RequestError::MessageCount(messages.len()).into());
         }
-        let text = self.template()?.content.render(messages)?;
-        Ok(self.tokenizer.encode_plain(self.check_size(&text)?)?)
+        let template = &self.template()?.content;
+        self.check_size(&template.render(messages)?)?;
+        let chat = reply::Prompt::of_messages(messages);
+        let encoded = chat.encode(&self.tokenizer, Some(template.as_ref()), Dialect::Current);
+        Ok(encoded.map_err(RequestError::Conversation)?.ids)
     }
 
     /// Tokenises a text that continues a prompt. Some tokenizers mark the start of a text, so it is

@@ -8,8 +8,7 @@ use obelysk_runtime::models::{known, sources};
 use std::path::PathBuf;
 
 /// The folder that stores registered models and downloads. The command line uses the same layout,
-/// so either can use the other's models. Registration uses the defaults of the release that
-/// `$OBELYSK_DEFAULTS` names, or else those that the folder began with.
+/// so either can use the other's models.
 ///
 /// ```no_run
 /// use obelysk_sdk::Home;
@@ -43,7 +42,7 @@ impl Home {
     /// Uses the command line's home folder: `$OBELYSK_HOME`, or else the platform's data folder.
     ///
     /// # Errors
-    /// [`Error::NoHome`] if the environment names neither, or [`Error::UnknownDefaults`].
+    /// [`Error::NoHome`] if the environment names neither.
     pub fn find() -> Result<Self, Error> {
         Ok(Self::new(HomeFolder::find(None)?))
     }
@@ -51,7 +50,7 @@ impl Home {
     /// Uses this folder. It is created when something is first stored.
     ///
     /// # Errors
-    /// Fails if the path cannot be made absolute, or with [`Error::UnknownDefaults`].
+    /// Fails if the path cannot be made absolute.
     pub fn at(path: impl Into<PathBuf>) -> Result<Self, Error> {
         Ok(Self::new(HomeFolder::find(Some(path.into()))?))
     }

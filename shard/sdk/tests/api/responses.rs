@@ -133,10 +133,18 @@ fn a_verifier_waits_through_a_restart_but_not_for_a_wrong_address() {
         };
         stream.write_all(&response.to_bytes())
     });
-    let verify =
-        |url: &str| verify_response(golden("request.json"), golden("response.json"), model_id(), url);
+    let verify = |url: &str| {
+        verify_response(
+            golden("request.json"),
+            golden("response.json"),
+            model_id(),
+            url,
+        )
+    };
     verify(&server.url()).unwrap();
-    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr();
+    let closed = std::net::TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr();
     let error = verify(&format!("http://{}/v1", closed.unwrap())).unwrap_err();
     assert!(error.to_string().contains("refused"), "{error}");
 }

@@ -27,8 +27,6 @@ struct Spec {
     name: String,
     #[serde(with = "StoredOptions")]
     options: RegisterOptions,
-    /// The release whose defaults the administrator's home folder has.
-    defaults: String,
     trust_nodes: bool,
     share_hub_token: bool,
     timeout: Duration,
@@ -65,7 +63,6 @@ pub fn detach(
         source: source.to_owned(),
         name: name.to_owned(),
         options: *requested,
-        defaults: home.defaults().name().to_owned(),
         trust_nodes: cluster.trust_nodes,
         share_hub_token: cluster.share_hub_token,
         timeout: cluster.timeout,
@@ -91,7 +88,6 @@ pub fn run_detached(
     let spec: Spec = spec
         .filter(|it: &Spec| it.v == VERSION)
         .ok_or_else(unknown)?;
-    let home = home.with_defaults(&spec.defaults).ok_or_else(unknown)?;
     let cluster = ClusterRegisterOptions {
         trust_nodes: spec.trust_nodes,
         share_hub_token: spec.share_hub_token,

@@ -15,7 +15,6 @@ mod source;
 
 pub(crate) use pipeline::invalid_output;
 
-use super::corrections::omits_corrections;
 use super::{
     Basis, Format, Precision, Recipe, RegisterOptions, Security, Suite, TestText, Trees, Weights,
     limits, purpose,
@@ -90,8 +89,7 @@ impl<'a> Options<'a> {
             ))
             .into());
         }
-        let defaults = home.defaults();
-        let recipe = defaults.recipe;
+        let recipe = home.defaults().recipe;
         Ok(Self {
             source,
             name,
@@ -99,7 +97,7 @@ impl<'a> Options<'a> {
             suite: chosen.suite,
             weights: chosen.weights,
             hidden: chosen.hidden,
-            accept_low_fidelity: chosen.accept_low_fidelity || !defaults.refuses_low_fidelity,
+            accept_low_fidelity: chosen.accept_low_fidelity,
             test_text: chosen.test_text.or(recipe.test_text),
             basis: chosen.basis.or(recipe.basis),
             precision: chosen.precision.or(recipe.precision),
@@ -204,15 +202,7 @@ pub fn register_on_cluster(
         }
         return Err(name_is_taken(name, &model));
     }
-    let is_uncorrected = omits_corrections(host, folder.path(), None, home.defaults());
-    let pipeline = Pipeline::new(
-        source,
-        folder.path(),
-        suite,
-        &options,
-        &chosen,
-        is_uncorrected,
-    )?;
+    let pipeline = Pipeline::new(source, folder.path(), suite, &options, &chosen)?;
     let label = pipeline.source().label();
 
     let sizes = pipeline.sizes();

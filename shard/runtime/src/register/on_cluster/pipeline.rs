@@ -113,7 +113,6 @@ impl<'a> Pipeline<'a> {
         suite: u8,
         options: &Options<'_>,
         chosen: &RegisterOptions,
-        is_uncorrected: bool,
     ) -> Result<Self, Error> {
         let Options {
             format,
@@ -141,11 +140,6 @@ impl<'a> Pipeline<'a> {
                 }
                 other => Error::from(other),
             })?;
-        let plan = if is_uncorrected {
-            plan.uncorrected()
-        } else {
-            plan
-        };
         let plan = options.recipe.slice(plan, options.slice_weights, format)?;
         format.check_feature(plan.first_feature())?;
         let plan = plan.with_sections(&format.sections())?;
