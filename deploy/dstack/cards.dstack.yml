@@ -10,7 +10,7 @@ type: task
 name: obelysk-cards
 
 # Build this with `--target gpu` of deploy/Containerfile, and push it to a registry that dstack can pull from.
-image: registry.example/obelysk-cards:0.2.2
+image: registry.example/obelysk-cards:0.3.0
 
 env:
   - OBELYSK_TOKEN

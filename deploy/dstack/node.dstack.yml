@@ -8,7 +8,7 @@ type: task
 name: obelysk-node
 
 # Build this with deploy/Containerfile, and push it to a registry that dstack can pull from.
-image: registry.example/obelysk:0.2.2
+image: registry.example/obelysk:0.3.0
 
 env:
   - OBELYSK_TOKEN

@@ -50,7 +50,7 @@ locals {
   memory_mb = var.memory_mb > 0 ? var.memory_mb : (local.gpus > 0 ? 32768 : 16384)
   disk_mb   = var.disk_mb > 0 ? var.disk_mb : max(300, 65536 * local.gpus)
   # Both images are built by deploy/Containerfile, the first with `--target gpu`.
-  image = local.gpus > 0 ? "registry.example/obelysk-cards:0.2.2" : "registry.example/obelysk:0.2.2"
+  image = local.gpus > 0 ? "registry.example/obelysk-cards:0.3.0" : "registry.example/obelysk:0.3.0"
 }
 
 job "obelysk-node" {

@@ -16,7 +16,7 @@ resources:
 images:
   # Built by deploy/Containerfile. Set newName to the image's name in your registry.
   - name: obelysk
-    newTag: "0.2.2"
+    newTag: "0.3.0"
 configMapGenerator:
   - name: obelysk-model
     literals:

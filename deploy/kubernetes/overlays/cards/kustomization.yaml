@@ -1,6 +1,6 @@
 # Runs nodes on GPUs, one per pod. The machines need NVIDIA's driver, container toolkit and device plugin, as installed
 # by cloud providers or the GPU Operator.
-#   podman build -f deploy/Containerfile --target gpu -t obelysk-cards:0.2.2 .
+#   podman build -f deploy/Containerfile --target gpu -t obelysk-cards:0.3.0 .
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: obelysk
@@ -9,7 +9,7 @@ resources:
 images:
   # Set newName to the image's name in your registry.
   - name: obelysk-cards
-    newTag: "0.2.2"
+    newTag: "0.3.0"
 patches:
   - target: {kind: Deployment, name: obelysk-node}
     patch: |-

@@ -1,5 +1,5 @@
 # A trial setup for kind or minikube: the built-in pocket decoder, small resource requests and no model download.
-#   podman build -f deploy/Containerfile -t obelysk:0.2.2 . && kind load docker-image obelysk:0.2.2
+#   podman build -f deploy/Containerfile -t obelysk:0.3.0 . && kind load docker-image obelysk:0.3.0
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: obelysk

@@ -8,8 +8,8 @@ use super::tools::STRICT;
 
 const NO_STRICT_TOOLS: &str = "strict tools need an int16 decoder with public weights, which no \
     upstream serves, and a notation of calls that a grammar can describe: set `strict` to false";
-const NO_STRICT_SCHEMA: &str = "no grammar enforces this tool's `parameters`: simplify them, or set \
-    `strict` to false";
+const NO_STRICT_SCHEMA: &str = "no grammar enforces this tool's `parameters`: set `strict` to false, \
+    or send them as a `response_format` to learn which keyword is the cause";
 
 impl Request {
     /// Returns the ignored parameters without which the answer may not be the requested one. The
