@@ -380,8 +380,8 @@ pub enum Warning {
     Tolerance(Tolerance),
     /// These sequences, counted from 0, are texts that the model scored. They are not its answers.
     Scored(Vec<usize>),
-    /// The verdict relies on a tolerance, log-probabilities or a temperature. The registrar chose
-    /// their unit, and the verifier has not compared the registration with its source.
+    /// The verdict relies on a tolerance or on log-probabilities. The registrar chose their unit,
+    /// and the verifier has not compared the registration with its source.
     UncheckedScale,
     /// An answer was chosen from masks, which the caller must compare with its own.
     Masked,
@@ -786,11 +786,9 @@ fn judge_scores(
     let uncompared_sequences = options.check_sampling(&accepted.sequences, &scores)?;
     let seed_warning = (!uncompared_sequences.is_empty())
         .then_some(Warning::UncomparedSeeds(uncompared_sequences));
-    // Only an exact greedy answer stays the same when all logits are scaled.
-    let uses_scale = accepted.sequences.iter().any(|s| s.sampling.is_some())
-        || scores.iter().any(|score| {
-            !score.is_exact() || score.logprob().is_some() || score.decoding().is_adjusted()
-        });
+    // The id fixes the scale, so it gives a prover no choice of an exact answer. But a wrong one would
+    // stretch a tolerance or a log-probability.
+    let uses_scale = (scores.iter()).any(|score| !score.is_exact() || score.logprob().is_some());
     let source_checked = options.source_checked.unwrap_or(options.weights_checked);
     // The first warning already says that the registrar could have chosen the answer.
     let warnings = registration_warning(model, options.weights_checked)
