@@ -109,10 +109,13 @@ export async function judgeFile(verify, tolerance) {
   return { ...acceptance(accepted, exact, tolerance), summary, facts, sequences };
 }
 
-function acceptance({ warnings }, exact, tolerance) {
+/** A warning that the user has not accepted, with a tolerance or by stopping the answer, means that another text could have passed. */
+function acceptance({ warnings, warningCodes }, exact, tolerance) {
+  const withWarnings = `with ${count(warnings.length, "warning")}`;
+  if (warningCodes.some((code) => !["tolerance", "unfinished_stream"].includes(code))) return { tone: "caution", label: `Not verified: a valid proof, ${withWarnings}` };
   const label = exact ? "✓ Verified" : `✓ Verified within tolerance ${tolerance}`;
   if (warnings.length === 0) return { tone: "verified", label: `${label} in your browser` };
-  return { tone: "qualified", label: `${label}, with ${count(warnings.length, "warning")}` };
+  return { tone: "qualified", label: `${label}, ${withWarnings}` };
 }
 
 function refusal({ reason, judged, inexact }) {

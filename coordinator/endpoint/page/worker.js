@@ -34,9 +34,10 @@ self.onmessage = async ({ data: { number, name, registration, files, proof, opti
   try {
     verifier = exchange ? undefined : await verifierOf(name, registration, files);
     const from = performance.now();
+    // The page judges the warnings itself, so that it can show the text beside them.
     const accepted = exchange
-      ? await verifyTurn(exchange, proof, { ...options, files: { ...files, "registered.obr": registration } }, source)
-      : verifier.verify(proof, { ...options, checkpoints: [...held.values()] });
+      ? await verifyTurn(exchange, proof, { ...options, strict: false, files: { ...files, "registered.obr": registration } }, source)
+      : verifier.verify(proof, { ...options, strict: false, checkpoints: [...held.values()] });
     if (accepted.checkpoint) checkpoints.add(accepted.checkpoint);
     self.postMessage({ number, accepted: { ...accepted, proofBytes: proof.length, seconds: (performance.now() - from) / 1000 } });
   } catch (error) {

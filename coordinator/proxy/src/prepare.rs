@@ -228,7 +228,7 @@ impl Proxy {
                            `temperature` were 0";
             require_allowed(WarningCode::WAIVED_PARAMETER, problem)?;
         }
-        if (is_sampled || !request.decoding.parameters.is_plain())
+        if request.decoding.parameters.top_logprobs().is_some()
             && let Some(warning) = scale_warning(&model.registered, model.source_checked)
         {
             require_allowed(WarningCode::UNCHECKED_SCALE, &warning.to_string())?;

@@ -757,6 +757,10 @@ pub struct VerifyArgs {
     /// `--prompt`.
     #[arg(long)]
     pub completion: Option<String>,
+    /// Your limit on the answer's tokens, at which it may be cut off. Without it, `--completion` must
+    /// be a whole answer.
+    #[arg(long, value_name = "N", conflicts_with_all = ["text", "batch", "response"])]
+    pub max_tokens: Option<usize>,
     /// A stop sequence of the request: `--completion` is compared with the proved text up to the
     /// first one. Can be repeated.
     #[arg(
@@ -822,7 +826,7 @@ pub struct VerifyArgs {
     /// Options that read and store checkpoints.
     #[command(flatten)]
     pub checkpoints: crate::cli::proving::ancestors::CheckpointArgs,
-    /// Options that fail on warnings.
+    /// Options that accept warnings.
     #[command(flatten)]
     pub warnings: crate::cli::proving::strict::StrictArgs,
 }

@@ -12,7 +12,7 @@ const response = await client.chat.completions.create(request);
 
 try {
   // This waits for the proof, and checks it and the model's files against the id.
-  const verified = await verifyResponse(request, response, modelId, { server: client, strict: true, weightsChecked: true });
+  const verified = await verifyResponse(request, response, modelId, { server: client, weightsChecked: true });
   console.log(verified.choices[0].message.content);
   console.log(`accepted at ${verified.securityBits.toFixed(0)} bits`);
 } catch (error) {

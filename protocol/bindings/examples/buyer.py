@@ -18,7 +18,7 @@ response = client.chat.completions.create(**request)
 
 try:
     # This waits for the proof, and checks it and the model's files against the id.
-    verified = obelysk.verify_response(request, response, model_id, server=client, strict=True, weights_checked=True)
+    verified = obelysk.verify_response(request, response, model_id, server=client, weights_checked=True)
 except obelysk.Rejected as reason:
     sys.exit(f"rejected: {reason}")
 print(verified.choices[0].message.content)

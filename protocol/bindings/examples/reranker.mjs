@@ -13,7 +13,7 @@ const response = await reply.text();
 if (!reply.ok) throw new Error(response);
 
 // Each document has a proof of its own. This throws unless all of them verify.
-const verified = await verifyResponse(request, response, modelId, { server, apiKey, strict: true, weightsChecked: true });
+const verified = await verifyResponse(request, response, modelId, { server, apiKey, weightsChecked: true });
 // The choices are in the order of the documents.
 const ranked = verified.choices.map(({ message }, index) => ({ score: message.scores[0], document: documents[index] }));
 for (const { score, document } of ranked.sort((a, b) => b.score - a.score)) console.log(score.toFixed(3), document);

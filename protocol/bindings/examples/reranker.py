@@ -21,7 +21,7 @@ with urllib.request.urlopen(urllib.request.Request(f"{base_url}/rerank", request
 
 # Each document has a proof of its own. This raises unless all of them verify.
 verified = obelysk.verify_response(
-    request, response, model_id, server=base_url, api_key=api_key, strict=True, weights_checked=True
+    request, response, model_id, server=base_url, api_key=api_key, weights_checked=True
 )
 # The choices are in the order of the documents.
 scores = [choice.message.scores[0] for choice in verified.choices]

@@ -144,7 +144,7 @@ export interface VerifyOptions {
    * It is trusted, unless `key` is the model key that confirms it.
    */
   keyList?: Bytes;
-  /** Reject a proof with a warning whose code is not in `allow`. */
+  /** Reject a proof with a warning whose code is not in `allow`. Default: true. */
   strict?: boolean;
   allow?: string[];
   /** Require that answers were sampled at this temperature; 0 means greedy. Without `seed` this gives a warning. */
@@ -191,6 +191,8 @@ export interface TextOptions extends VerifyOptions {
   stop?: string | string[];
   /** Require that the completion ends with its end token. Without `sequence`, all completions must. */
   ended?: boolean;
+  /** Your request's limit on the completion's tokens. Without it, `completion` must be a whole answer. */
+  maxTokens?: number;
   /** Encoders: require this input. */
   text?: string;
 }
@@ -244,7 +246,7 @@ export class Rejected extends Error {
   name: "Rejected";
   /** The proof is valid, but its tokens are further from the model's own choices than the tolerance allows. */
   inexact: boolean;
-  /** If `strict` is the only reason: the codes of the warnings that `allow` lacks. */
+  /** If warnings are the only reason: the codes of the warnings that `allow` lacks. */
   warningCodes: string[];
 }
 
@@ -277,7 +279,7 @@ export type DefaultSampling = { temperature: number } & (Omit<Decoding, "logitBi
 
 /** An unknown option is an error, and so is `null` or `undefined` for one that affects the verdict. */
 export interface ResponseOptions {
-  /** Reject a response with a warning whose code is not in `allow`. */
+  /** Reject a response with a warning whose code is not in `allow`. Default: true. */
   strict?: boolean;
   allow?: string[];
   /** Require a receipt that this key of the server has signed. */
@@ -449,7 +451,7 @@ export interface RecordedExchange {
   response: Uint8Array;
 }
 
-/** `strict` is on by default. Without `server`, proofs come from where each request went, with its API key. */
+/** Without `server`, proofs come from where each request went, with its API key. */
 export interface RecorderOptions extends Omit<ResponseOptions, "sentAt" | "raw"> {
   /** Each request's route gives its API. */
   api?: never;

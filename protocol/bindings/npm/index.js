@@ -39,11 +39,11 @@ export const MODEL_FILES = Object.freeze([
   "config.json",
 ]);
 
-const FLAG_OPTIONS = ["drawn", "hidden", "weightsChecked", "scored", "strict"];
+const FLAG_OPTIONS = ["drawn", "hidden", "weightsChecked", "scored"];
 const DECODING_OPTIONS = ["topK", "topP", "minP", "repetitionPenalty", "presencePenalty", "frequencyPenalty"];
 const NUMBER_OPTIONS = ["temperature", "seed", "sequence", "tolerance", ...DECODING_OPTIONS];
-const TEXT_OPTIONS = ["prompt", "messages", "completion", "stop", "text", "ended"];
-const OPTIONS = [...FLAG_OPTIONS, ...NUMBER_OPTIONS, ...TEXT_OPTIONS, "logitBias", "modelId", "key", "keyList", "allow", "checkpoints"];
+const TEXT_OPTIONS = ["prompt", "messages", "completion", "stop", "text", "ended", "maxTokens"];
+const OPTIONS = [...FLAG_OPTIONS, ...NUMBER_OPTIONS, ...TEXT_OPTIONS, "logitBias", "modelId", "key", "keyList", "strict", "allow", "checkpoints"];
 const SHARED_OPTIONS = ["module", "strict", "allow", "defaultSampling", "storedItems"];
 /** A recorder knows these from each exchange. */
 const EXCHANGE_OPTIONS = ["sentAt", "raw", "api"];
@@ -191,7 +191,7 @@ async function verifyExchange(request, response, modelId, options, { retained, m
   if (timeout !== undefined && !(typeof timeout === "number" && timeout >= 0)) throw new TypeError("timeout must be a number of seconds");
   if (typeof files !== "object") throw new TypeError("files must have the contents of the model's files, by name");
   const givenProofs = [...proofs].map((proof) => bytesOf(proof, "a proof"));
-  const call = { model_id: word("modelId", modelId), options: jsonOptions(checks), proofs: givenProofs.map((proof) => proof.length) };
+  const call = { model_id: word("modelId", modelId), options: jsonOptions({ ...checks, now: Date.now() / 1000 }), proofs: givenProofs.map((proof) => proof.length) };
   const bodies = [await bodyOf(request), await bodyOf(response)];
   const found = selectFiles(files, ["registered.obr", "sentence.json", "classifier.json", ...MODEL_FILES]);
   const store = storeOf(checkpoints);
@@ -278,7 +278,7 @@ export class Recorder {
     if (typeof verifyEach !== "boolean") throw new TypeError("verifyEach must be true or false");
     this.#verifyEach = verifyEach;
     this.#modelId = word("modelId", modelId);
-    this.#options = { strict: true, ...others, checkpoints: storeOf(others.checkpoints) };
+    this.#options = { ...others, checkpoints: storeOf(others.checkpoints) };
     this.#send = send;
     this.#history = new History(storedItems);
     if (addFields) this.#additions = new Additions(send, this.#options.checkpoints.salt?.(randomHex()) ?? randomHex());

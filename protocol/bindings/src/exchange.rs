@@ -223,7 +223,7 @@ fn verify(
 /// Reads the options. An unknown name, a null or a wrong type is an error, so none skips a check.
 fn read_options(given: &Map<String, Value>) -> Result<ResponseOptions, ResponseError> {
     let mut options = ResponseOptions::default();
-    let mut strict = false;
+    let mut strict = true;
     let mut allow = Vec::<String>::new();
     for (name, value) in given {
         let invalid = |kind: &str| unusable(format!("{name} must be {kind}, not {value}"));
@@ -237,6 +237,7 @@ fn read_options(given: &Map<String, Value>) -> Result<ResponseOptions, ResponseE
         match name.as_str() {
             "tolerance" => options.tolerance = Tolerance::new(number()?).map_err(unusable)?,
             "sent_at" => options.sent_at = Some(number()? as u64),
+            "now" => options.now = Some(number()? as u64),
             "max_bytes" => options.max_bytes = number()? as u64,
             "strict" => strict = flag()?,
             "allow" => allow = Vec::deserialize(value).map_err(|_| invalid("a list of codes"))?,

@@ -4,7 +4,7 @@
 //! The options have the same meaning and limits as the flags of `obelysk verify`.
 
 use crate::known::{ExpectedModel, UnknownModel};
-use crate::warnings::{PolicyError, WarningPolicy};
+use crate::warnings::{PolicyError, WarningCode, WarningPolicy};
 use obelysk_gates::compressed::{InvalidKey, KeyList, VerificationKey};
 use obelysk_protocol::circuit::decoding::{Decoding, DecodingError, DecodingOption};
 use obelysk_protocol::verifier::verdict::temperature_parts;
@@ -58,6 +58,7 @@ pub(crate) struct Options {
 pub(crate) fn parse(text: &str) -> Result<Options, OptionError> {
     let mut options = VerifyOptions::default();
     let mut accepts_sampled = false;
+    let mut accepts_hidden = false;
     let mut temperature = None;
     let mut seed = None;
     let mut decoding = Decoding::default();
@@ -65,16 +66,17 @@ pub(crate) fn parse(text: &str) -> Result<Options, OptionError> {
     let mut model = None;
     let mut key = None;
     let mut key_list = None;
-    let mut strict = false;
+    let mut strict = true;
     let mut allow = Vec::new();
     for option in text.split_ascii_whitespace() {
         match option.split_once('=') {
             // `drawn` accepts completions that were sampled with any temperature and seed.
             None if option == "drawn" => accepts_sampled = true,
-            None if option == "hidden" => options = options.hidden_text(true),
+            None if option == "hidden" => accepts_hidden = true,
             None if option == "weights_checked" => options = options.weights_checked(true),
             None if option == "scored" => options = options.scored(true),
             None if option == "strict" => strict = true,
+            Some(("strict", "false")) => strict = false,
             Some(("allow", code)) => allow.push(code),
             Some(("model_id", value)) => model = Some(value.parse()?),
             Some(("key", value)) => key = Some(value.parse()?),
@@ -129,12 +131,26 @@ pub(crate) fn parse(text: &str) -> Result<Options, OptionError> {
         return Err(OptionError::OptionWithoutTemperature(option.name()));
     }
     Ok(Options {
-        proof: options.sampling(sampling).decoding(&decoding),
+        proof: options
+            .hidden_text(accepts_hidden)
+            .sampling(sampling)
+            .decoding(&decoding),
         model,
         key,
         key_list,
-        policy: WarningPolicy::parse(strict, &allow)?,
+        policy: proof_policy(strict, &allow, accepts_sampled, accepts_hidden)?,
     })
+}
+
+/// Returns the warnings that the options `strict`, `allow`, `drawn` and `hidden` allow.
+pub(crate) fn proof_policy(
+    strict: bool,
+    allow: &[impl AsRef<str>],
+    accepts_sampled: bool,
+    accepts_hidden: bool,
+) -> Result<WarningPolicy, PolicyError> {
+    let policy = WarningPolicy::parse(strict, allow)?.for_proof(accepts_sampled);
+    Ok(policy.allowing(WarningCode::HIDDEN_PROMPT, accepts_hidden))
 }
 
 /// Parses `ID:BIAS`.

@@ -29,7 +29,8 @@ const NO_KEY: &str = "a compressed proof needs its key: give the one that `obely
 ///
 /// `options` is a space-separated list of: `drawn` (accept sampled completions), `hidden`,
 /// `weights_checked`, `scored`, `temperature=T`, `seed=N`, `sequence=N`, `tolerance=T`,
-/// `model_id=ID` (or a known model's name), `strict` and any number of `allow=CODE`. The options of
+/// `model_id=ID` (or a known model's name), and any number of `allow=CODE`, or `strict=false` to allow
+/// every warning. The options of
 /// a decoding have their names in requests, as in `top_k=20` or `min_p=0.1`, and each token's bias
 /// is one `logit_bias=ID:BIAS`.
 /// A compressed proof needs `key=KEY`, or `key_list=DATA` with the file's bytes in hexadecimal.
@@ -39,7 +40,7 @@ const NO_KEY: &str = "a compressed proof needs its key: give the one that `obely
 /// hexadecimal. Without it, the `unusable` message comes with that id in `needs_checkpoint`. Its
 /// verdict has its own `checkpoint` and `checkpoint_data`.
 /// A rejection also has `inexact` if the proof is valid, but outside the tolerance, and
-/// `warning_codes` if `strict` caused it.
+/// `warning_codes` if a warning caused it.
 #[must_use]
 pub fn verify_with_options(registration: &[u8], proof: &[u8], options: &str) -> String {
     verify_with_cache(None, registration, proof, options)

@@ -1,10 +1,11 @@
-//! Gives the warnings of all verifiers stable codes, and defines the strict option that fails on
+//! Gives the warnings of all verifiers stable codes, and defines the policy that rejects
 //! them. `docs/reference/warnings.md` lists the codes.
 //!
 //! The WebAssembly module for proofs also compiles this file, so it uses only `obelysk-protocol`
 //! and `thiserror`.
 
 use obelysk_protocol::verifier::Warning;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
@@ -91,6 +92,8 @@ codes! {
     CONTROL_TOKEN = "control_token";
     /// The prompt has the id of a call, which the server chose.
     SERVER_CALL_ID = "server_call_id";
+    /// The operator could have chosen the sample of an audit.
+    OPERATOR_SAMPLE = "operator_sample";
 }
 
 // A policy has one bit for each code.
@@ -194,23 +197,45 @@ impl std::ops::Deref for Warnings {
     }
 }
 
-/// The warnings with which a verifier accepts. The default is all of them.
+/// The warnings with which a verifier accepts. The default is none, so that no other answer would
+/// have passed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WarningPolicy {
-    /// The bits of the allowed codes, if the policy is strict.
-    allowed: Option<u64>,
+    /// The bits of the allowed codes.
+    allowed: u64,
 }
 
 impl WarningPolicy {
+    /// Accepts a verdict with any warnings.
+    pub const ALLOW_ALL: Self = Self { allowed: u64::MAX };
+
     /// Rejects any verdict with a warning, unless its code is among these.
     #[must_use]
     pub fn strict(allow: &[WarningCode]) -> Self {
         Self {
-            allowed: Some(allow.iter().fold(0, |bits, code| bits | code.bit())),
+            allowed: allow.iter().fold(0, |bits, code| bits | code.bit()),
         }
     }
 
-    /// Reads the options `strict` and `allow`.
+    /// Also allows a code if the caller gave the option that accepts its risk, such as a tolerance.
+    #[must_use]
+    pub fn allowing(self, code: WarningCode, is_accepted: bool) -> Self {
+        Self {
+            allowed: self.allowed | if is_accepted { code.bit() } else { 0 },
+        }
+    }
+
+    /// Also allows the codes that a proof has only if the caller's options accept them: a tolerance,
+    /// a scored text, and any seed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_proof(self, accepts_any_seed: bool) -> Self {
+        self.allowing(WarningCode::TOLERANCE, true)
+            .allowing(WarningCode::SCORED_TEXT, true)
+            .allowing(WarningCode::SERVER_SEED, accepts_any_seed)
+    }
+
+    /// Reads the options `strict` and `allow`. Without `strict`, all warnings are allowed.
     ///
     /// # Errors
     /// A code is unknown, or is given without `strict`.
@@ -218,7 +243,7 @@ impl WarningPolicy {
         let codes = allow.iter().map(|code| code.as_ref().parse());
         match codes.collect::<Result<Vec<_>, _>>()? {
             codes if strict => Ok(Self::strict(&codes)),
-            codes if codes.is_empty() => Ok(Self::default()),
+            codes if codes.is_empty() => Ok(Self::ALLOW_ALL),
             _ => Err(PolicyError::AllowWithoutStrict),
         }
     }
@@ -230,7 +255,7 @@ impl WarningPolicy {
     pub fn check(self, warnings: &Warnings) -> Result<(), RefusedWarnings> {
         let mut refused = Warnings::default();
         for (&code, text) in warnings.codes.iter().zip(&warnings.texts) {
-            if self.allowed.is_some_and(|bits| bits & code.bit() == 0) {
+            if self.allowed & code.bit() == 0 {
                 refused.add(code, text);
             }
         }
@@ -254,9 +279,9 @@ pub enum PolicyError {
     AllowWithoutStrict,
 }
 
-/// The rejection of a valid proof or response by a strict verifier.
+/// The rejection of a valid proof or response, because another answer could have passed too.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("strict verification does not allow its warnings ({}): {}", join(.0.codes()), .0.texts().join("; also, "))]
+#[error("{}. To accept that risk, allow {}", self.reasons(), self.allowance())]
 pub struct RefusedWarnings(Warnings);
 
 impl RefusedWarnings {
@@ -264,5 +289,18 @@ impl RefusedWarnings {
     #[must_use]
     pub fn codes(&self) -> &[WarningCode] {
         self.0.codes()
+    }
+
+    /// Returns the sentences of those warnings, as one.
+    #[must_use]
+    pub fn reasons(&self) -> String {
+        self.0.texts().join("; also, ")
+    }
+
+    /// Returns their codes, each once and with commas between, as `--allow` takes them.
+    #[must_use]
+    pub fn allowance(&self) -> String {
+        let names: BTreeSet<&str> = self.codes().iter().map(|code| code.0).collect();
+        Vec::from_iter(names).join(",")
     }
 }

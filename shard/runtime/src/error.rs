@@ -275,6 +275,9 @@ pub enum Rejection {
     /// expected.
     #[error(transparent)]
     Proof(#[from] verifier::Rejection),
+    /// The proof is valid, but another answer could have passed too.
+    #[error(transparent)]
+    Warnings(obelysk_response::warnings::RefusedWarnings),
     /// The verifier's model does not have the expected id.
     #[error(
         "the model has the id {}, not {}",

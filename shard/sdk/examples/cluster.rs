@@ -37,6 +37,7 @@ pub(crate) fn run(cluster: &Cluster, name: &str, id: &str) -> Result<Verified, B
     let proof = cluster.prove(&model, &answer, &ProveOptions::default())?;
     let verifier = Verifier::new(&model)
         .prompt(PROMPT)
-        .completion(answer.completion());
+        .completion(answer.completion())
+        .max_tokens(8);
     Ok(verifier.verify(&proof)?)
 }

@@ -27,5 +27,5 @@ pub(crate) fn run(home: &Home, model: &str) -> Result<Verified, Box<dyn Error>> 
     let lengths = answer.sequences()[0];
     let key = model.verification_key(lengths.prompt, Some(lengths.completion))?;
     let verifier = Verifier::new(&model).key(key).prompt(PROMPT);
-    Ok(verifier.verify(&small)?.strict(&[])?)
+    Ok(verifier.verify(&small)?)
 }

@@ -36,10 +36,10 @@ pub(crate) fn run(home: &Home, checkpoint: &str) -> Result<Verified, Box<dyn Err
     // Each proof uses up some of the masks. `Home::renew` makes new ones.
     println!("proofs left: {}", model.proofs_left().unwrap_or(0));
 
-    // Anyone can verify the proof, but gets a warning: a hidden prompt could dictate the answer.
+    // Anyone can verify the proof, if they accept that a hidden prompt could dictate the answer.
     let verifier = Verifier::new(&model);
-    let public = verifier.verify(&proof)?;
-    let public = public.strict(&[WarningCode::HIDDEN_PROMPT])?;
+    let public = verifier.clone().allow(&[WarningCode::HIDDEN_PROMPT]);
+    let public = public.verify(&proof)?;
     let text = &public.texts()[0];
     println!(
         "without the opening: {:?}, {:?}",
@@ -49,5 +49,5 @@ pub(crate) fn run(home: &Home, checkpoint: &str) -> Result<Verified, Box<dyn Err
     // The opening reveals the prompt. Give it only to those who may read that.
     let opening = proof.opening().ok_or("the proof hides no text")?;
     let verifier = verifier.opening(opening.clone()).prompt(PROMPT);
-    Ok(verifier.verify(&proof)?.strict(&[])?)
+    Ok(verifier.verify(&proof)?)
 }

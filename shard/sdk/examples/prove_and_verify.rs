@@ -30,7 +30,7 @@ pub(crate) fn run(home: &Home, model: &str, prompt: &str) -> Result<Verified, Bo
     // Without the prompt and the completion, any valid proof of this model would be accepted.
     let verifier = Verifier::new(&model)
         .prompt(prompt)
-        .completion(answer.completion());
-    // `strict` turns every warning into an error.
-    Ok(verifier.verify(&proof)?.strict(&[])?)
+        .completion(answer.completion())
+        .max_tokens(8);
+    Ok(verifier.verify(&proof)?)
 }

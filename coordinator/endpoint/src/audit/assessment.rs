@@ -100,6 +100,8 @@ pub struct AssessedAnswer {
     has_unconfirmed_decoding: bool,
     /// Whether its masks are those of release 0.2.0.
     has_grammar_1: bool,
+    /// Whether a receipt shows that it ends at the request's limit or stop sequence.
+    has_requested_end: bool,
     pub(super) completion_match: CompletionMatch,
     /// `None` for an embedding, and without a tokenizer.
     ending: Option<Ending>,
@@ -268,7 +270,7 @@ fn text_warnings(answers: &[AssessedAnswer]) -> Warnings {
         |kind: PromptMatch| count_passing(answers, |answer| answer.prompt_match == kind);
     let count_endings = |kind: Ending| count_passing(answers, |answer| answer.ending == Some(kind));
     let shortened = count_passing(answers, |answer| {
-        answer.completion_match == CompletionMatch::Shortened
+        answer.completion_match == CompletionMatch::Shortened && !answer.has_requested_end
     });
     let in_dialect = |warning: Option<&'static str>| {
         let count = count_passing(answers, |answer| answer.dialect_warning == warning);
@@ -328,8 +330,10 @@ fn text_warnings(answers: &[AssessedAnswer]) -> Warnings {
         ),
         (
             WarningCode::EARLY_CUTOFF,
-            count_endings(Ending::CutOff),
-            "the tokens are cut off before an end-of-sequence token, for example by max_tokens",
+            count_passing(answers, |answer| {
+                answer.ending == Some(Ending::CutOff) && !answer.has_requested_end
+            }),
+            "the tokens are cut off before an end-of-sequence token, at a limit that no receipt confirms",
         ),
         (
             WarningCode::UNCHECKED_END,
@@ -373,6 +377,7 @@ fn assess_answer(
         has_unconfirmed_schema: false,
         has_unconfirmed_decoding: false,
         has_grammar_1: false,
+        has_requested_end: false,
         completion_match: CompletionMatch::Same,
         ending: None,
         seed_key: None,
@@ -425,6 +430,10 @@ fn assess_answer(
         match super::receipts::compare(receipts, criteria, &checked, decoded.as_ref()) {
             Ok(choices) => {
                 answer.prompt_date = choices.date;
+                // The comparison has read the tokens with the request's stop sequences.
+                answer.has_requested_end = choices.has_requested_length
+                    || (answer.completion_match == CompletionMatch::Shortened
+                        && line.finish == "stop");
                 answer.dialect_warning = choices.dialect_warning.or(answer.dialect_warning);
             }
             Err(mismatch) => {

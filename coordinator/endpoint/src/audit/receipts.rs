@@ -42,6 +42,8 @@ pub(super) struct Choices {
     pub date: PromptDate,
     /// The warning for an entry that fits the client's request only as an earlier release reads it.
     pub dialect_warning: Option<&'static str>,
+    /// Whether the answer has as many tokens as the request allows.
+    pub has_requested_length: bool,
 }
 
 /// Checks an entry against its receipt. The caller compares the entry's text with its tokens, and
@@ -101,6 +103,7 @@ pub(super) fn compare(
     let choices = |dialect: Dialect| Choices {
         date,
         dialect_warning: prompt_warning.or(dialect.warning()),
+        has_requested_length: request.max_tokens == Some(line.completion_tokens as usize),
     };
     if let Some(parameter) = entry.difference(request) {
         return Err(Mismatch::Other(parameter));

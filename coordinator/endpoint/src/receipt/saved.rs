@@ -2,6 +2,7 @@
 
 use crate::checkpoint::LogKey;
 use obelysk_response::receipt::{Receipt, ReceiptError, SavedExchange, SignedAnswer};
+use obelysk_response::reply::is_parameter;
 use obelysk_response::reply::{Request, RequestError};
 use obelysk_response::warnings::{WarningCode, Warnings};
 use std::collections::{BTreeMap, BTreeSet};
@@ -94,10 +95,13 @@ impl ClientReceipts {
     /// Returns the caveats of these receipts.
     #[must_use]
     pub fn warnings(&self) -> Warnings {
-        let ignoring = self
-            .exchanges
-            .iter()
-            .filter(|exchange| !exchange.receipt.ignored.is_empty());
+        let ignoring = self.exchanges.iter().filter(|exchange| {
+            exchange
+                .receipt
+                .ignored
+                .iter()
+                .any(|name| is_parameter(name))
+        });
         let cut = self.exchanges.iter().map(|exchange| exchange.failed.len());
         let has_default =
             |exchange: &&Exchange| exchange.receipt.terms().default_sampling.is_some();

@@ -50,7 +50,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             (
                 "Expected text",
                 "text text-pair prompt chat system sequence completion stop prompt-ids \
-                 completion-ids ended",
+                 completion-ids max-tokens ended",
             ),
             (
                 "API requests and responses",

@@ -28,6 +28,7 @@ pub fn build_verifier<'a>(model: &'a Model, args: &VerifyArgs) -> Result<Verifie
     let mut verifier = Verifier::new(model)
         // The command verifies one proof, so retaining circuits would only cost memory.
         .cache_limit(0)
+        .allow(&args.warnings.allow)
         .sequence(args.sequence)
         .ended(args.ended)
         .tolerance(args.tolerance.unwrap_or_default())
@@ -61,6 +62,10 @@ pub fn build_verifier<'a>(model: &'a Model, args: &VerifyArgs) -> Result<Verifie
     if let Some(text) = &args.completion {
         verifier = verifier.completion(text);
     }
+    verifier = args
+        .max_tokens
+        .into_iter()
+        .fold(verifier, Verifier::max_tokens);
     verifier = args.stop.iter().fold(verifier, Verifier::stop);
     if let Some(file) = &args.prompt_ids {
         verifier = verifier.prompt_ids(read_sequences(file)?);

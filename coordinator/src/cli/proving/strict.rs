@@ -1,27 +1,32 @@
-//! Defines the options with which a verifying command fails on warnings.
+//! Defines the option with which a verifying command accepts warnings.
 
+use anyhow::anyhow;
 use clap::Args;
-use obelysk_sdk::{WarningCode, WarningPolicy};
+use obelysk_sdk::{WarningCode, WarningPolicy, Warnings};
 
 /// Arguments that decide with which warnings a verdict passes.
 #[derive(Clone, Debug, Default, Args)]
 pub struct StrictArgs {
-    /// Fail, with exit code 1, on any warning that `--allow` does not name.
+    /// Fail, with exit code 1, on any warning that `--allow` does not name. This is the default.
     #[arg(long)]
-    pub strict: bool,
-    /// Code of a warning that `--strict` allows, such as `server_seed`. Can be repeated, or be a
+    strict: bool,
+    /// Accept the risk of the warning with this code, such as `server_seed`. Can be repeated, or be a
     /// list with commas.
-    #[arg(long, value_name = "CODE", value_delimiter = ',', requires = "strict")]
+    #[arg(long, value_name = "CODE", value_delimiter = ',')]
     pub allow: Vec<WarningCode>,
 }
 
 impl StrictArgs {
     /// Returns the policy that the arguments select.
     pub fn policy(&self) -> WarningPolicy {
-        if self.strict {
-            WarningPolicy::strict(&self.allow)
-        } else {
-            WarningPolicy::default()
-        }
+        WarningPolicy::strict(&self.allow)
     }
+}
+
+/// Applies a policy. The reason for a rejection names the option that would accept the warnings.
+pub fn check(policy: WarningPolicy, warnings: &Warnings) -> anyhow::Result<()> {
+    policy.check(warnings).map_err(|refused| {
+        let (reasons, codes) = (refused.reasons(), refused.allowance());
+        anyhow!("{reasons}. To accept that risk, pass --allow {codes}")
+    })
 }

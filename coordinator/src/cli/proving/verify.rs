@@ -9,7 +9,7 @@ use super::expectations::{self, explain_rejection};
 use super::ranking::{Ranking, check_candidates};
 use super::score_report::ScoredSequences;
 use super::texts::{TextDecoder, print_classification, sampling_params, sequence_lengths};
-use super::{hidden_text, request_prompt, verify_response};
+use super::{hidden_text, request_prompt, strict, verify_response};
 use crate::cli::args::VerifyArgs;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, read_bounded};
@@ -23,7 +23,7 @@ use obelysk_protocol::verifier::verdict::{registration_warning, scale_warning};
 use obelysk_protocol::verifier::{Tolerance, Verdict, VerifyOptions, Warning};
 pub use obelysk_runtime::models::model_folder::model_of_proof;
 pub use obelysk_runtime::text::encoder_output::embedding;
-use obelysk_sdk::{Model, Prompt, Verifier, WarningCode, Warnings};
+use obelysk_sdk::{CompletionEnd, Model, Prompt, Verifier, WarningCode, Warnings};
 use std::time::Instant;
 
 /// Size limit for a proof file, far above any proof that this version can produce. A larger file is
@@ -79,7 +79,7 @@ fn build_verifier<'a>(
     // An earlier release may have rendered the request as another prompt.
     for (dialect, ids) in request.earlier_ids {
         let earlier = verifier.clone().prompt(Prompt::Ids(ids));
-        if earlier.verify(proof).is_ok() {
+        if earlier.prepare(proof).is_ok_and(|it| it.run().is_ok()) {
             caveats.add_all(WarningCode::EARLIER_DIALECT, dialect.warning());
             return Ok(earlier);
         }
@@ -128,7 +128,7 @@ fn verify_and_print(
     let proved_warnings = proved_warnings.unwrap_or_default();
     all_warnings.append(&proved_warnings);
     let outcome = outcome.and_then(|verdict| {
-        args.warnings.policy().check(&all_warnings)?;
+        strict::check(verification.policy(), &all_warnings)?;
         Ok(verdict)
     });
     let verdict = outcome.as_ref().ok();
@@ -178,7 +178,11 @@ fn verify_and_print(
     }));
     match outcome {
         Ok(verdict) => {
-            out.verdict(true, &headline(&verdict), "");
+            out.verdict(
+                true,
+                &headline(&verdict),
+                statement_kind(args, decoder, &verdict),
+            );
             if let Some((key, derivation)) = key.zip(verdict.derivation()) {
                 let source = match (&args.key_list, args.key) {
                     (Some(_), _) => "from the given key list",
@@ -231,6 +235,26 @@ fn headline(verdict: &Verdict) -> String {
         _ => ", in part as scored text that is not the model's answer",
     };
     format!("accepted{}{scored}", tolerance.unwrap_or_default())
+}
+
+/// Returns the rest of the first line: what the proof states, as far as the caller has not said it.
+fn statement_kind(args: &VerifyArgs, decoder: &TextDecoder, verdict: &Verdict) -> &'static str {
+    let statement = verdict.accepted();
+    if statement.sequences.is_empty() || !scored_sequences(verdict).is_empty() {
+        return "";
+    }
+    let ends = decoder.completion_ends(&statement.ids, &statement.sequences);
+    let is_cut = args.max_tokens.is_none()
+        && args.stop.is_empty()
+        && ends.contains(&Some(CompletionEnd::CutOff));
+    let has_prompt =
+        args.prompt.is_some() || args.prompt_from.is_some() || args.prompt_ids.is_some();
+    match (has_prompt, is_cut) {
+        (true, false) => "",
+        (true, true) => ": the beginning of an answer",
+        (false, false) => ": an answer to the prover's prompt",
+        (false, true) => ": the beginning of an answer to the prover's prompt",
+    }
 }
 
 /// Returns the caller's tolerance, if an answer needed it.

@@ -15,7 +15,7 @@ use obelysk_protocol::verifier::{self, VerifyOptions};
 use obelysk_runtime::compression;
 use obelysk_sdk::{
     Checkpoint, DefaultSampling, LogKey, Rejection, ResponseError, ResponseOptions,
-    ResponseVerifier, VerificationKey, VerifiedResponse, Warnings,
+    ResponseVerifier, VerificationKey, VerifiedResponse, WarningCode, WarningPolicy, Warnings,
 };
 use serde_json::json;
 use std::borrow::Cow;
@@ -61,7 +61,7 @@ pub struct ResponseArgs {
     #[arg(long, value_name = "FILE", requires = "response", conflicts_with_all = REPLACED_OPTIONS)]
     pub extra_proof: Vec<PathBuf>,
     /// Require that the response is dated within five minutes of this Unix time. Some chat
-    /// templates put that date into the prompt.
+    /// templates put that date into the prompt [default: now, if the response is that recent].
     #[arg(long, value_name = "SECONDS", requires = "response", conflicts_with_all = REPLACED_OPTIONS)]
     pub sent_at: Option<u64>,
     /// Accept the beginning of a stream that was stopped, with a warning.
@@ -112,6 +112,8 @@ pub fn run(
         home.are_weights_checked(given_model) || home.are_weights_checked(&model);
     options.source_checked = home.is_source_checked(given_model) || home.is_source_checked(&model);
     options.max_bytes = MAX_PROOF_BYTES;
+    // They are judged below, with those about the model.
+    options.warnings = WarningPolicy::ALLOW_ALL;
     let mut proofs = vec![proof];
     for file in &args.exchange.extra_proof {
         let proof = read_bounded(file, MAX_PROOF_BYTES)?;
@@ -157,8 +159,11 @@ pub fn run(
         warnings.add(code, text);
     }
     warnings.append(caveats);
-    if let Err(refused) = args.warnings.policy().check(&warnings) {
-        return reject(out, &model, refused.into(), &warnings, None);
+    let policy = (args.warnings.policy())
+        .allowing(WarningCode::TOLERANCE, true)
+        .allowing(WarningCode::UNFINISHED_STREAM, options.unfinished);
+    if let Err(refused) = super::strict::check(policy, &warnings) {
+        return reject(out, &model, refused, &warnings, None);
     }
     verified.warnings = warnings.to_vec();
     verified.warning_codes = warnings.codes().to_vec();

@@ -16,6 +16,7 @@ use obelysk_endpoint::audit::{
 };
 use obelysk_endpoint::checkpoint::Checkpoint;
 use obelysk_runtime::models::known;
+use obelysk_sdk::WarningCode;
 use std::path::Path;
 
 /// Maximum size of a report file; larger than a report on 100,000 long answers.
@@ -114,9 +115,19 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
             )
         })
         .map_err(reject)?;
-    let assessment = assessor.assess(&report, &checked);
+    let mut assessment = assessor.assess(&report, &checked);
+    if args.randomness.is_none() {
+        let text = "the operator could have chosen the log and the sample: give your own --root and \
+                    --randomness";
+        assessment.warnings.add(WarningCode::OPERATOR_SAMPLE, text);
+    }
     if assessment.passed() {
-        let outcome = args.warnings.policy().check(&assessment.warnings);
+        let policy = (args.warnings.policy())
+            .allowing(WarningCode::TOLERANCE, true)
+            .allowing(WarningCode::SERVER_SEED, args.seeds.allow_seeds.is_some())
+            .allowing(WarningCode::UNCOMPARED_MASKS, args.seeds.allow_schemas)
+            .allowing(WarningCode::UNCOMPARED_DECODING, args.seeds.allow_schemas);
+        let outcome = crate::cli::proving::strict::check(policy, &assessment.warnings);
         outcome.map_err(|refused| reject(refused.to_string()))?;
     }
     if let Some(page) = &args.page {

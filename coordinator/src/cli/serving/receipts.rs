@@ -25,8 +25,7 @@ pub fn run(
     let receipts = read(files, key, &|reason| reject(out, reason))?;
     let entries = receipts.entries();
     let warnings = receipts.warnings();
-    policy
-        .check(&warnings)
+    crate::cli::proving::strict::check(policy, &warnings)
         .map_err(|refused| reject(out, refused.to_string()))?;
     out.json(&json!({ "holds": true, "entries": entries, "warnings": warnings.texts(), "warning_codes": warnings.codes() }));
     out.verdict(true, "passed", "");

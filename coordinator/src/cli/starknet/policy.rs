@@ -7,7 +7,7 @@ use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, hex, plural};
 use crate::cli::proving::expectations::sampling_flags;
-use crate::cli::proving::strict::StrictArgs;
+use crate::cli::proving::strict::{self, StrictArgs};
 use crate::cli::proving::texts::{sampling_params, sequence_lengths};
 use crate::cli::proving::token_ids;
 use clap::{Args, value_parser};
@@ -18,7 +18,7 @@ use obelysk_protocol::circuit::sampling::{SEED_LIMIT, Sampling};
 use obelysk_protocol::circuit::{Sequence, lists};
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
-use obelysk_protocol::verifier::verdict::{registration_warning, scale_warning};
+use obelysk_protocol::verifier::verdict::registration_warning;
 use obelysk_sdk::{Model, Warnings};
 use obelysk_starknet::ChainError;
 use obelysk_starknet::command::Report;
@@ -192,14 +192,13 @@ impl PolicyArgs {
             }));
         }
         let registered = &model.registered;
-        let is_sampled = sequences.iter().any(|it| it.sampling.is_some());
-        // As in a verdict: only a greedy answer stays the same when all logits are scaled.
-        let scale = scale_warning(registered, home.is_source_checked(model)).filter(|_| is_sampled);
         let mut warnings = Warnings::default();
-        warnings.add_proved(
-            &registration_warning(registered, home.are_weights_checked(model)).or(scale),
-        );
-        (self.strict.policy().check(&warnings)).map_err(|refused| reject(refused.to_string()))?;
+        warnings.add_proved(&registration_warning(
+            registered,
+            home.are_weights_checked(model),
+        ));
+        let outcome = strict::check(self.strict.policy(), &warnings);
+        outcome.map_err(|refused| reject(refused.to_string()))?;
         Ok(Terms {
             model_id: model.id,
             tokens,

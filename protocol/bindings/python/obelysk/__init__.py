@@ -1,6 +1,6 @@
 """Verifies Obelysk proofs of LLM inference.
 
->>> verified = obelysk.verify_response(request, response, model_id, server=client, strict=True)
+>>> verified = obelysk.verify_response(request, response, model_id, server=client)
 >>> accepted = obelysk.verify(Path("p.obk").read_bytes(), Path("registered.obr").read_bytes())
 """
 

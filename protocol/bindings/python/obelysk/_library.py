@@ -23,7 +23,7 @@ class Rejected(Exception):
     inexact: bool = False
     """The proof is valid, but its tokens are further from the model's own choices than the tolerance allows."""
     warning_codes: list[str]
-    """If `strict` is the only reason: the codes of the warnings that `allow` lacks."""
+    """If warnings are the only reason: the codes of the warnings that `allow` lacks."""
 
     def __init__(self, *args: object) -> None:
         """Store the reason."""

@@ -1,6 +1,7 @@
 """Verifies a whole API response, or its receipt. This module converts arguments and downloads what the verifier asks for."""
 
 import importlib
+import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from types import EllipsisType
@@ -139,7 +140,7 @@ def verify_response(
     proofs: Iterable[Bytes] = (),
     timeout: float = _DEFAULT_TIMEOUT,
     max_bytes: int | EllipsisType = ...,
-    strict: bool = False,
+    strict: bool = True,
     allow: Iterable[str] = (),
     log_key: str | EllipsisType = ...,
     raw: bool = False,
@@ -153,8 +154,8 @@ def verify_response(
 ) -> VerifiedResponse:
     """Verify that the model with this id gives `response` to `request`. Never take the id from the server.
 
-    `model_id` can also be the name of one of the `known_models`. `strict` rejects a response with a warning whose code is not
-    in `allow`. `log_key` requires a receipt that this key of the server has signed.
+    `model_id` can also be the name of one of the `known_models`. A response with a warning is rejected, unless `allow` has its
+    code or `strict` is False. `log_key` requires a receipt that this key of the server has signed.
 
     `request` has the arguments that you gave to OpenAI's or Anthropic's client, and `response` is its result, or the list of a
     stream's chunks. Both can also be the HTTP bodies. `raw` states that they are, and rejects a response in another form than
@@ -185,6 +186,7 @@ def verify_response(
     options = {
         "tolerance": tolerance,
         "sent_at": sent_at,
+        "now": time.time(),
         "unfinished": unfinished,
         "weights_checked": weights_checked,
         "max_bytes": max_bytes,
@@ -261,7 +263,7 @@ def verify_receipt(
     *,
     model_id: str | EllipsisType = ...,
     sent_at: float | EllipsisType = ...,
-    strict: bool = False,
+    strict: bool = True,
     allow: Iterable[str] = (),
     raw: bool = False,
     default_sampling: Mapping[str, Any] | EllipsisType = ...,

@@ -218,10 +218,11 @@ def verify(
     text: str | None = None,
     model_id: str | None = None,
     key: str | None = None,
-    strict: bool = False,
+    strict: bool = True,
     allow: Iterable[str] = (),
     checkpoints: Iterable[Checkpoint] = (),
     key_list: Bytes | None = None,
+    max_tokens: int | None = None,
 ) -> Accepted:
     """Verify a proof against `registration`, the contents of the model's `registered.obr` file.
 
@@ -229,7 +230,7 @@ def verify(
     A compressed proof needs its `key` or the model's `key_list`, from `obelysk chain key`; never take them from the prover. With
     both, the key is the model key that confirms the list. A padded proof of a known model needs neither.
     A continued proof may need one of your `checkpoints`, and raises NeedsCheckpoint without it.
-    `strict` rejects a proof with a warning whose code is not in `allow`.
+    A proof with a warning is rejected, unless `allow` has its code, an option below accepts it, or `strict` is False.
     `temperature` and `seed` require an answer sampled with them; the prover must not have chosen the seed. Without `seed`, or
     with `drawn`, which accepts any sampling, the result has a warning. `sequence` applies this to one sequence of a batch only.
     `hidden` accepts proofs that leave prompts or completions out: their ids are -1.
@@ -240,7 +241,8 @@ def verify(
 
     `files` is the model's folder, or the contents of its `MODEL_FILES` by name. With it the result has `texts`, and you can
     require a `prompt` or the `messages` of a chat, a `completion` that ends at a `stop` sequence, that the completion `ended`
-    with its end token, or an encoder's `text`. The texts apply to `sequence`, or else to the first sequence.
+    with its end token, or an encoder's `text`. The texts apply to `sequence`, or else to the first sequence. A `completion` that
+    was cut off needs your request's `max_tokens`.
 
     Raises Rejected with the reason, and ValueError for an invalid registration, invalid options or files that the model id does
     not cover. A text or a model id that is None is not checked, and gives a UserWarning.
@@ -271,6 +273,7 @@ def verify(
         "stop": stop,
         "ended": _flag("ended", ended) or None,
         "text": text,
+        "max_tokens": max_tokens,
     }
     expected = {name: value for name, value in texts.items() if value is not None}
     store = CheckpointStore(list(checkpoints))
@@ -326,9 +329,9 @@ def _word(name: str, value: object) -> str:
 
 
 def strictness(strict: bool, allow: Iterable[str]) -> dict[str, Any]:
-    """Return those of the two options that are set."""
+    """Return those of the two options that differ from their defaults."""
     codes = [_word("each code in allow", code) for code in ([allow] if isinstance(allow, str) else allow)]
-    return {name: value for name, value in {"strict": _flag("strict", strict), "allow": codes}.items() if value}
+    return ({"allow": codes} if codes else {}) | ({} if _flag("strict", strict) else {"strict": False})
 
 
 def _flag(name: str, value: object) -> bool:
@@ -358,7 +361,8 @@ def _words(options: dict[str, Any]) -> bytes:
     """Encode options for the module that verifies proofs, which reads no JSON."""
     options = options | {"logit_bias": [f"{token}:{bias}" for token, bias in options.get("logit_bias", {}).items()]}
     pairs = [(name, item) for name, value in options.items() for item in (value if isinstance(value, list) else [value])]
-    return " ".join(name if value is True else f"{name}={value}" for name, value in pairs).encode()
+    words = (name if value is True else f"{name}={'false' if value is False else value}" for name, value in pairs)
+    return " ".join(words).encode()
 
 
 def read_files(files: Files, names: Iterable[str]) -> dict[str, bytes]:

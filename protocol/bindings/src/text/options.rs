@@ -1,6 +1,7 @@
 //! Reads the options of verifying a proof together with its texts, from one JSON object.
 
 use super::RequestError;
+use crate::options::proof_policy;
 use obelysk_protocol::circuit::decoding::DecodingOption;
 use obelysk_response::texts::{Expected, ExpectedPrompt};
 use obelysk_response::warnings::WarningPolicy;
@@ -75,6 +76,7 @@ impl Given {
                 .take("stop", "a text or a list of texts")?
                 .unwrap_or_default(),
             ended: self.flag("ended")?,
+            max_tokens: self.take("max_tokens", "a non-negative integer")?,
             ..Expected::default()
         })
     }
@@ -118,7 +120,12 @@ impl Given {
             words.push(format!("logit_bias={id}:{bias}"));
         }
         let allow: Vec<String> = self.take("allow", "a list of codes")?.unwrap_or_default();
-        let policy = WarningPolicy::parse(self.flag("strict")?, &allow).map_err(invalid)?;
+        let strict = self.take("strict", "true or false")?.unwrap_or(true);
+        let has_word = |word: &str| words.iter().any(|other| other == word);
+        let policy = proof_policy(strict, &allow, has_word("drawn"), has_word("hidden"));
+        let policy = policy.map_err(invalid)?;
+        // The second step judges the warnings of both.
+        words.push("strict=false".to_owned());
         self.finish()?;
         Ok(Options {
             words,

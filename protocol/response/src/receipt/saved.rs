@@ -145,12 +145,13 @@ pub fn verify_receipt_after(
     }
     warnings.append(&receipt.terms().warnings(options.default_sampling));
     // Without the model, what it supports is unknown. Only what no model supports is not waived.
-    let unobeyable = signed
-        .request
-        .map(|request| request.ignored)
-        .unwrap_or_default();
     for name in &receipt.ignored {
-        let code = if unobeyable.contains(name) && name != crate::reply::STRICT {
+        let request = signed.request.as_ref().ok();
+        let request = request.filter(|it| it.ignores(name) && name != crate::reply::STRICT);
+        if name == "prove" || request.is_some_and(|it| it.disobeyed().all(|other| other != name)) {
+            continue;
+        }
+        let code = if request.is_some() {
             WarningCode::IGNORED_PARAMETER
         } else {
             WarningCode::WAIVED_PARAMETER

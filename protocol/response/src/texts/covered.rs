@@ -122,7 +122,10 @@ pub fn check_with_files(
     let (texts, warnings) = if sequences.is_empty() {
         (vec![checker.check_encoder(ids)?], Warnings::default())
     } else {
-        (checker.check_decoder(sequences)?, checker.warnings())
+        (
+            checker.check_decoder(sequences)?,
+            checker.warnings(sequences),
+        )
     };
     let detokenizer = checker.detokenizer;
     let token_text = |&id: &u32| (id, detokenizer.pieces(detokenizer.anchor(), &[id]).concat());
@@ -274,7 +277,7 @@ impl Checker<'_> {
         }
     }
 
-    fn warnings(&self) -> Warnings {
+    fn warnings(&self, sequences: &[ProvedSequence<'_>]) -> Warnings {
         let mut warnings = Warnings::default();
         let is_chat = matches!(self.expected.prompt, Some(ExpectedPrompt::Messages(_)));
         if is_chat && !self.files.cover_generation() {
@@ -287,6 +290,10 @@ impl Checker<'_> {
         warnings.add_all(
             WarningCode::UNCOMPARED_PROMPT,
             self.expected.prompt_warning("prompt or messages"),
+        );
+        warnings.add_all(
+            WarningCode::EARLY_CUTOFF,
+            self.expected.cutoff_warning(sequences, self, "max_tokens"),
         );
         if !self.knows_eos() {
             warnings.add(

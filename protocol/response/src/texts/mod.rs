@@ -34,6 +34,8 @@ pub struct Expected<P> {
     pub completion_ids: Option<Vec<Vec<u32>>>,
     /// Whether completions must end with their first end-of-sequence token.
     pub ended: bool,
+    /// The request's limit on the tokens of a completion, at which that may be cut off.
+    pub max_tokens: Option<usize>,
 }
 
 impl<P> Default for Expected<P> {
@@ -48,6 +50,7 @@ impl<P> Default for Expected<P> {
             prompt_ids: None,
             completion_ids: None,
             ended: false,
+            max_tokens: None,
         }
     }
 }
@@ -139,6 +142,36 @@ impl<P> Expected<P> {
                  prompt: also give {option}"
             )
         })
+    }
+
+    /// Returns a warning if a compared completion ends neither at its end token, nor at a stop
+    /// sequence, nor at [`Self::max_tokens`], which `option` gives.
+    pub fn cutoff_warning(
+        &self,
+        sequences: &[ProvedSequence<'_>],
+        reader: &dyn CompletionReader,
+        option: &str,
+    ) -> Option<String> {
+        let is_cut = |(index, sequence): &(usize, &ProvedSequence<'_>)| {
+            let text = self.completion.as_ref().filter(|_| *index == self.sequence);
+            let is_compared = text.is_some()
+                || self.completion_ids.is_some()
+                || (self.max_tokens.is_some() && *index == self.sequence);
+            // The whole completion matches the text unless a stop sequence has ended it.
+            let has_stopped = text.is_some_and(|text| !reader.matches(sequence, &[], text));
+            let tokens = sequence.completion.len();
+            let is_early = reader.end(sequence) == Some(CompletionEnd::CutOff)
+                && !has_stopped
+                && self.max_tokens != Some(tokens);
+            let is_late = self.max_tokens.is_some_and(|limit| tokens > limit);
+            is_compared && !sequence.is_scored && (is_early || is_late)
+        };
+        let (_, sequence) = sequences.iter().enumerate().find(is_cut)?;
+        let tokens = sequence.completion.len();
+        Some(format!(
+            "the prover chose where to cut the answer off, after {tokens} tokens: if that was your \
+             limit, give {option} {tokens}"
+        ))
     }
 
     /// Checks a decoder's sequences. `prompt` is the tokenised [`Self::prompt`].

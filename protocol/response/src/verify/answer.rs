@@ -378,10 +378,9 @@ impl<'a> Replay<'a> {
             }
         }
         let seed = sampling.map(|sampling| sampling.seed);
-        // Only an exact greedy answer stays the same when all logits are scaled.
-        let uses_scale = seed.is_some()
-            || generated.iter().any(|token| token.choice != token.id)
-            || !parameters.is_plain();
+        // As in a proof's verdict, the scale gives no choice of an exact answer.
+        let uses_scale = generated.iter().any(|token| token.choice != token.id)
+            || parameters.top_logprobs().is_some();
         Ok(Answer {
             index,
             model_warning: self.model_warning(candidate.verdict, uses_scale),

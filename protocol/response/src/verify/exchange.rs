@@ -265,6 +265,8 @@ impl Exchange {
         self.created = created
             .filter(|time| time.fract() == 0.0 && (0.0..=f64::from(u32::MAX)).contains(time))
             .ok_or_else(|| malformed("it has no valid time"))? as u64;
+        let is_recent = |now: &u64| now.abs_diff(self.created) <= MAX_SKEW_SECONDS;
+        self.options.sent_at = (self.options.sent_at).or(self.options.now.filter(is_recent));
         let skew = self.options.sent_at.map(|sent| sent.abs_diff(self.created));
         if let Some(skew) = skew.filter(|&skew| skew > MAX_SKEW_SECONDS) {
             return Err(Mismatch::Time(skew));

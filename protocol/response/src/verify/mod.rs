@@ -57,6 +57,9 @@ pub struct ResponseOptions {
     /// The Unix time at which the request was sent, in seconds. The response's time, which a chat
     /// template may put into the prompt, must be within five minutes of it.
     pub sent_at: Option<u64>,
+    /// The verifier's Unix time, in seconds. It stands for a missing `sent_at` if the response is that
+    /// recent.
+    pub now: Option<u64>,
     /// Accepts the beginning of a streamed chat or text completion, with a warning.
     pub unfinished: bool,
     /// Declares that a trusted party ran `obelysk model check`, which removes a warning.
@@ -65,7 +68,7 @@ pub struct ResponseOptions {
     pub source_checked: bool,
     /// The limit on the size of all downloaded files together.
     pub max_bytes: u64,
-    /// The warnings with which the response is accepted.
+    /// The warnings with which the response is accepted, beside those of `tolerance` and `unfinished`.
     pub warnings: WarningPolicy,
     /// The key of the server's log. With it, the response must have a valid receipt, and the request
     /// must have exactly the fields that were sent.
@@ -94,6 +97,7 @@ impl Default for ResponseOptions {
         Self {
             tolerance: Tolerance::EXACT,
             sent_at: None,
+            now: None,
             unfinished: false,
             weights_checked: false,
             source_checked: false,

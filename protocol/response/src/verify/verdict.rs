@@ -104,7 +104,10 @@ impl Exchange {
         }
         warnings.append(&self.warnings);
         warnings.append(&findings.unverified.warnings());
-        let policy = self.options.warnings;
+        // A verdict has these warnings only if the caller's options accept them.
+        let policy = (self.options.warnings)
+            .allowing(WarningCode::TOLERANCE, true)
+            .allowing(WarningCode::UNFINISHED_STREAM, self.options.unfinished);
         policy.check(&warnings).map_err(Mismatch::Warnings)?;
         let receipt = self.options.log_key.is_some();
         let mut unverified = findings.unverified.paths;

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use ureq::Agent;
 use ureq::http::StatusCode;
 
@@ -48,7 +48,7 @@ pub fn verify_response(
 ///
 /// // The id of a preset ships with this crate, so it does not come from the server.
 /// let model_id = Home::find()?.open_for_verifying("smollm2")?.id();
-/// let verifier = ResponseVerifier::new(model_id).server("http://127.0.0.1:8000/v1").strict(&[]);
+/// let verifier = ResponseVerifier::new(model_id).server("http://127.0.0.1:8000/v1");
 /// // These are the HTTP bodies, as they were sent and received.
 /// let request = std::fs::read("request.json")?;
 /// let response = std::fs::read("response.json")?;
@@ -121,7 +121,7 @@ impl ResponseVerifier {
         self
     }
 
-    /// Rejects a response with any warning whose code is not among these.
+    /// Accepts a response with these warnings. Any other rejects it, also by default.
     pub fn strict(mut self, allow: &[WarningCode]) -> Self {
         self.strict = Some(WarningPolicy::strict(allow));
         self
@@ -270,6 +270,8 @@ impl ResponseVerifier {
     fn all_options(&self) -> ResponseOptions {
         let mut options = self.options;
         options.warnings = self.strict.unwrap_or(options.warnings);
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        options.now = options.now.or(now.ok().map(|now| now.as_secs()));
         options.log_key = self.log_key.or(options.log_key);
         options.compressed |= self.compressed;
         let listed = self.key_list.as_ref().map(KeyList::model_key);

@@ -21,7 +21,7 @@ use obelysk_protocol::verifier::{
 };
 use obelysk_response::known::is_known;
 use obelysk_response::texts::{CompletionReader, Expected, Mismatch, ProvedSequence};
-use obelysk_response::warnings::{WarningCode, Warnings};
+use obelysk_response::warnings::{WarningCode, WarningPolicy, Warnings};
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_runtime::models::model_folder::{ModelFolder, model_of_proof};
 use obelysk_runtime::text::prompts::PromptEncoder;
@@ -46,6 +46,7 @@ pub(crate) struct Expectations {
     pub decoding: Decoding,
     pub constraint: Option<Constraint>,
     pub checkpoints: Vec<Checkpoint>,
+    pub policy: WarningPolicy,
 }
 
 impl Expectations {
@@ -302,7 +303,17 @@ impl<'a> Verification<'a> {
         let applies = |warning: &&Warning| !(are_compared && **warning == Warning::Masked);
         let mut warnings = Warnings::default();
         warnings.add_proved(verdict.warnings().iter().filter(applies));
+        let reader = Reader(self.model.text_decoder());
+        let sequences = proved_sequences(verdict);
+        let cutoff = (self.expected.texts).cutoff_warning(&sequences, &reader, "--max-tokens");
+        warnings.add_all(WarningCode::EARLY_CUTOFF, cutoff);
         warnings
+    }
+
+    /// Returns the warnings that the caller allows, also by an option that accepts their risk.
+    pub fn policy(&self) -> WarningPolicy {
+        let accepts_any_seed = self.expected.sampling == Some(SamplingPolicy::Any);
+        self.expected.policy.for_proof(accepts_any_seed)
     }
 
     /// Returns the sequences whose masks are not those of the expected constraint: among those that
@@ -333,20 +344,8 @@ impl<'a> Verification<'a> {
     }
 
     fn check_sequences(&self, verdict: &Verdict) -> Result<(), Rejection> {
-        let accepted = verdict.accepted();
-        let not_answers = verdict.warnings().iter().find_map(|warning| match warning {
-            Warning::Scored(indices) => Some(indices.as_slice()),
-            _ => None,
-        });
-        let not_answers = not_answers.unwrap_or_default();
-        let sequences: Vec<_> = split_sequences(&accepted.ids, &accepted.sequences)
-            .enumerate()
-            .map(|(index, (prompt, completion))| ProvedSequence {
-                prompt,
-                completion,
-                is_scored: not_answers.contains(&index),
-            })
-            .collect();
+        let not_answers = scored_sequences(verdict);
+        let sequences = proved_sequences(verdict);
         let texts = &self.expected.texts;
         let reader = Reader(self.model.text_decoder());
         texts
@@ -365,6 +364,27 @@ impl<'a> Verification<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns the indices of the sequences that are not the model's answers.
+fn scored_sequences(verdict: &Verdict) -> &[usize] {
+    let indices = verdict.warnings().iter().find_map(|warning| match warning {
+        Warning::Scored(indices) => Some(indices.as_slice()),
+        _ => None,
+    });
+    indices.unwrap_or_default()
+}
+
+fn proved_sequences(verdict: &Verdict) -> Vec<ProvedSequence<'_>> {
+    let accepted = verdict.accepted();
+    split_sequences(&accepted.ids, &accepted.sequences)
+        .enumerate()
+        .map(|(index, (prompt, completion))| ProvedSequence {
+            prompt,
+            completion,
+            is_scored: scored_sequences(verdict).contains(&index),
+        })
+        .collect()
 }
 
 /// Decodes completions with the files of a model's folder.

@@ -3,8 +3,8 @@
 use crate::verification::{Expectations, Verification};
 use crate::{
     Checkpoint, Classification, CompletionScore, Constraint, Decoding, Error, KeyList, Model,
-    ModelId, Prompt, Sampling, SamplingPolicy, TextOpening, Tolerance, Truncation, Verdict,
-    VerificationKey, Warning,
+    ModelId, Prompt, Rejection, Sampling, SamplingPolicy, TextOpening, Tolerance, Truncation,
+    Verdict, VerificationKey, Warning,
 };
 use obelysk_protocol::verifier::VerifierCache;
 use obelysk_response::warnings::{RefusedWarnings, WarningCode, WarningPolicy, Warnings};
@@ -26,7 +26,7 @@ use obelysk_runtime::text::texts::{CompletionEnd, SequenceText};
 /// let model = Model::open("smollm2-registration")?;
 /// let proof = std::fs::read("proof.obk")?;
 /// match Verifier::new(&model).prompt("Two and two make").completion(" four").verify(&proof) {
-///     Ok(verified) => println!("accepted, with warnings {:?}", verified.warnings()),
+///     Ok(_) => println!("accepted"),
 ///     Err(Error::Rejected(reason)) => println!("rejected: {reason}"),
 ///     Err(error) => return Err(error),
 /// }
@@ -48,6 +48,14 @@ impl<'a> Verifier<'a> {
             model,
             expected: Expectations::default(),
         }
+    }
+
+    /// Accepts a proof with these warnings. Any other rejects it, because another answer could have
+    /// passed too.
+    #[must_use]
+    pub fn allow(mut self, codes: &[WarningCode]) -> Self {
+        self.expected.policy = WarningPolicy::strict(codes);
+        self
     }
 
     /// Starts a new cache of about `max_bytes` at most, instead of 128 MiB. The cache speeds up
@@ -108,6 +116,14 @@ impl<'a> Verifier<'a> {
     #[must_use]
     pub fn completion(mut self, text: impl Into<String>) -> Self {
         self.expected.texts.completion = Some(text.into());
+        self
+    }
+
+    /// States the request's limit on the completion's tokens. Without it, [`Self::completion`] must
+    /// be a whole answer.
+    #[must_use]
+    pub fn max_tokens(mut self, tokens: usize) -> Self {
+        self.expected.texts.max_tokens = Some(tokens);
         self
     }
 
@@ -201,7 +217,8 @@ impl<'a> Verifier<'a> {
         self.sampling_policy(SamplingPolicy::Exact(sampling))
     }
 
-    /// Sets which sampled answers are accepted. A seed that is not compared causes a warning.
+    /// Sets which sampled answers are accepted. A seed that is not compared causes a warning, which only
+    /// [`SamplingPolicy::Any`] allows.
     #[must_use]
     pub fn sampling_policy(mut self, policy: SamplingPolicy) -> Self {
         self.expected.sampling = Some(policy);
@@ -258,8 +275,8 @@ impl<'a> Verifier<'a> {
     /// the key on all cores, unless the model's home folder has cached it.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if the proof is invalid or does not meet an expectation. Any other error
-    /// means that an expectation cannot be checked, for example without a tokenizer.
+    /// [`Error::Rejected`] if the proof is invalid, does not meet an expectation, or has a warning
+    /// that is not [allowed](Self::allow). Any other error means that an expectation cannot be checked, for example without a tokenizer.
     pub fn verify(&self, proof: impl AsRef<[u8]>) -> Result<Verified, Error> {
         let verification = self.prepare(proof.as_ref())?;
         let verdict = verification.run()?;
@@ -270,6 +287,7 @@ impl<'a> Verifier<'a> {
         warnings.append(verification.coded_notes());
         warn_of_hidden_text(&verdict, &mut warnings);
         warnings.append(&verification.warnings(&verdict));
+        (verification.policy().check(&warnings)).map_err(Rejection::Warnings)?;
         Ok(Verified {
             texts: texts.decode_sequences(&accepted.ids, &accepted.sequences),
             ends: texts.completion_ends(&accepted.ids, &accepted.sequences),
@@ -315,9 +333,9 @@ fn warn_of_hidden_text(verdict: &Verdict, warnings: &mut Warnings) {
 /// use obelysk_sdk::{Model, Verifier, WarningCode};
 ///
 /// let model = Model::open("their-model")?;
-/// let verified = Verifier::new(&model).verify(std::fs::read("proof.obk")?)?;
 /// // Accept that nobody has checked the registration, but fail on any other warning.
-/// for text in verified.strict(&[WarningCode::UNCHECKED_WEIGHTS])?.texts() {
+/// let verifier = Verifier::new(&model).allow(&[WarningCode::UNCHECKED_WEIGHTS]);
+/// for text in verifier.verify(std::fs::read("proof.obk")?)?.texts() {
 ///     println!("{:?} gives {:?}", text.prompt, text.completion);
 /// }
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -333,7 +351,7 @@ pub struct Verified {
 }
 
 impl Verified {
-    /// Makes verification strict: keeps the result only if each of its warnings has one of these
+    /// Keeps the result only if each of its warnings has one of these
     /// codes.
     ///
     /// # Errors

@@ -43,7 +43,7 @@ pub fn complete(
             folder.display()
         ))
     })?;
-    let verifier = Verifier::new(model).scored(true);
+    let verifier = score_verifier(model);
     let total = questions.remaining();
     let mut results = Results::default();
     while questions.remaining() > 0 || proof_path(folder, results.proofs).exists() {
@@ -100,7 +100,7 @@ pub fn verify(out: &Out, home: &Home, args: &VerifyArgs, batch: &Path) -> Result
     let verifier = args
         .model_id
         .into_iter()
-        .fold(Verifier::new(&model).scored(true), Verifier::model_id);
+        .fold(score_verifier(&model), Verifier::model_id);
     let mut results = Results::default();
     let mut reason = None;
     let bar = out.bar(paths.len(), "verifying");
@@ -130,7 +130,7 @@ pub fn verify(out: &Out, home: &Home, args: &VerifyArgs, batch: &Path) -> Result
     }
     results.warnings.append(&warnings);
     let warnings = &results.warnings;
-    let refused = args.warnings.policy().check(warnings).err();
+    let refused = super::strict::check(args.warnings.policy().for_proof(false), warnings).err();
     if let Some(reason) = reason.or(refused.map(|refused| refused.to_string())) {
         out.json(&json!({ "accepted": false, "reason": reason, "model_id": hex(&folder.id), "warnings": warnings.texts(), "warning_codes": warnings.codes() }));
         out.verdict(false, "rejected", format_args!(": {reason}"));
@@ -146,4 +146,9 @@ pub fn verify(out: &Out, home: &Home, args: &VerifyArgs, batch: &Path) -> Result
     );
     results.print(out, json!({ "accepted": true, "reason": null }));
     Ok(())
+}
+
+/// Returns a verifier of scores that leaves the warnings to its caller.
+fn score_verifier(model: &Model) -> Verifier<'_> {
+    Verifier::new(model).scored(true).allow(WarningCode::ALL)
 }

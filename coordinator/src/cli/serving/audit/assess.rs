@@ -179,15 +179,11 @@ impl<'a> Assessor<'a> {
                 self.decode(line, body)
             })
             .with_gaps(checked);
-        // Sampled, biased and inexact answers depend on the scale of their model's logits.
+        // Only a tolerance depends on the scale of their model's logits.
         let mut scale_warnings = self.scale_warnings.clone();
         for (answer, entry) in assessment.answers.iter().zip(&report.entries) {
             if let Some((line, _)) = entry.read()
-                && (line.sequence().sampling.is_some()
-                    || entry
-                        .decoding()
-                        .is_some_and(|it| it.parameters.is_adjusted())
-                    || answer.gaps.is_some_and(|gaps| !gaps.is_exact()))
+                && answer.gaps.is_some_and(|gaps| !gaps.is_exact())
             {
                 assessment.warnings.add_all(
                     WarningCode::UNCHECKED_SCALE,

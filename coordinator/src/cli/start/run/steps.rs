@@ -726,6 +726,8 @@ impl<'a> Run<'a> {
         } else {
             line.extend(to_args(&[&"--prompt-ids", &prompts]));
             line.extend(to_args(&[&"--completion-ids", &completions]));
+            // This run has chosen the length of its own answers.
+            line.extend(to_args(&[&"--allow", &"early_cutoff"]));
             line.extend(self.saved_sampling_flags()?);
         }
         let output = self.run_subcommand(Step::Verify, &line)?;
