@@ -7,7 +7,7 @@ use crate::receipts::{
     with,
 };
 use crate::seeds::{copy_private_folder, golden_path};
-use crate::toy::{RunOutput, TestHome};
+use crate::toy::{RunOutput, TestHome, allow_all};
 use crate::upstream::{InexactEngine, audit, decoder_home};
 use obelysk_endpoint::audit::{self as audits, AnswerError, Finding, Report};
 use obelysk_endpoint::log;
@@ -36,7 +36,12 @@ pub fn verify(home: &TestHome, request: &Value, response: &Value) -> RunOutput {
     home.write("response.json", response.to_string().as_bytes());
     let line =
         "verify p.obk --model tiny --json --prompt-from request.json --response response.json";
-    home.run(&line.split(' ').collect::<Vec<_>>())
+    home.run(
+        &line
+            .split(' ')
+            .chain([allow_all().as_str()])
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// Downloads the proof that current verifiers ask for into `p.obk`.

@@ -59,6 +59,15 @@ impl From<Output> for RunOutput {
     }
 }
 
+/// Returns the option with which a verdict lists its warnings instead of failing on them.
+pub fn allow_all() -> String {
+    let codes: Vec<_> = obelysk_sdk::WarningCode::ALL
+        .iter()
+        .map(|code| code.as_str())
+        .collect();
+    format!("--allow={}", codes.join(","))
+}
+
 impl TestHome {
     /// Creates a home folder with a toy model registered as `toy`.
     pub fn with_toy() -> Self {

@@ -3,6 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "the tests read golden files")]
 
 use crate::golden::with;
+use crate::golden::with_warnings;
 use obelysk_gates::compressed::{KeyList, PADDED_DERIVATION, VerificationKey};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_response::verify::download::{Downloader, TimeLimit};
@@ -74,7 +75,7 @@ impl Deal {
         let id = Registered::read(&model_file("registered.obr"))
             .unwrap()
             .id();
-        let mut options = ResponseOptions::default();
+        let mut options = with_warnings();
         options.compressed = true;
         options.key = self.key;
         let [request, response] = [&self.request, &self.response].map(Value::to_string);

@@ -61,7 +61,7 @@ pub fn verify_after(
 }
 
 pub fn verify(body: &str) -> Result<VerifiedResponse, ResponseError> {
-    verify_with(&read("request"), body, ResponseOptions::default())
+    verify_with(&read("request"), body, with_warnings())
 }
 
 fn signing_key() -> SigningKey {
@@ -70,7 +70,7 @@ fn signing_key() -> SigningKey {
 
 /// Returns options with the key under which [`signed`] responses have their receipts.
 pub fn with_log_key() -> ResponseOptions {
-    let mut options = ResponseOptions::default();
+    let mut options = with_warnings();
     options.log_key = Some(LogKey::from_bytes(signing_key().verifying_key().to_bytes()));
     options
 }
@@ -99,7 +99,7 @@ pub fn signed_for(api: Api, request: &Value) -> Value {
 /// Returns the warnings of a proof and of a receipt, each `None` if it rejects the response. Those
 /// about the stored model are left out.
 pub fn warnings(request: &Value, body: &str, raw: bool) -> [Option<Vec<&'static str>>; 2] {
-    let mut options = ResponseOptions::default();
+    let mut options = with_warnings();
     options.weights_checked = true;
     options.raw = raw;
     let proved = verify_with(request, body, options).map(|verified| verified.warning_codes);
@@ -201,4 +201,11 @@ pub fn in_responses_api() -> (Value, Value) {
         request,
         ResponseWriter::new(context).response(&read("response")),
     )
+}
+
+/// Returns the options with which a verdict lists its warnings instead of failing on them.
+pub fn with_warnings() -> ResponseOptions {
+    let mut options = ResponseOptions::default();
+    options.warnings = obelysk_response::warnings::WarningPolicy::ALLOW_ALL;
+    options
 }

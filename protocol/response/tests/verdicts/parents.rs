@@ -1,6 +1,7 @@
 //! Tests the downloads from a server whose states name a false chain of earlier proofs.
 #![expect(clippy::disallowed_methods, reason = "the tests read golden files")]
 
+use crate::golden::with_warnings;
 use crate::golden::{FOLDER, read, with};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_response::verify::{
@@ -28,7 +29,7 @@ fn verify(
 ) -> (Result<VerifiedResponse, ResponseError>, Vec<Download>) {
     let request = with(&read("request"), json!({ "continued_proofs": true })).to_string();
     let id = Registered::read(&file("registered.obr")).unwrap().id();
-    let options = ResponseOptions::default();
+    let options = with_warnings();
     let exchange = Exchange::read(request.as_bytes(), &file("response.json"), id, options).unwrap();
     let mut files = BTreeMap::<String, Vec<u8>>::new();
     let mut downloads = Vec::new();

@@ -1,5 +1,6 @@
 //! Tests bodies that common parsers read differently, and honest ones that look similar.
 
+use crate::golden::with_warnings;
 use crate::golden::{
     FALSE_TEXT, check_receipt, chunk, chunks, in_responses_api, read, signed, stream, verify,
     verify_with, with,
@@ -180,7 +181,7 @@ fn cached_tokens_are_unverified_and_at_most_the_prompt() {
             (json!("1"), false),
         ] {
             response["usage"][details]["cached_tokens"] = cached;
-            match verify_with(&request, &response.to_string(), ResponseOptions::default()) {
+            match verify_with(&request, &response.to_string(), with_warnings()) {
                 Ok(verified) => assert!(is_valid && verified.unverified.contains(&path)),
                 Err(ResponseError::Rejected(Mismatch::Field { path: found, .. })) => {
                     assert!(!is_valid && found == path, "{found}");

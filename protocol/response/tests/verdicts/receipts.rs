@@ -1,5 +1,6 @@
 //! Tests receipts beside a proof, and alone.
 
+use crate::golden::with_warnings;
 use crate::golden::{check_receipt, chunks, read, signed, stream, verify_with, with, with_log_key};
 use obelysk_response::receipt::{DeliveredAnswer, End, ReceiptError, verify_receipt};
 use obelysk_response::reply::Reply;
@@ -47,7 +48,7 @@ fn with_a_log_key_a_proved_response_needs_its_receipt() {
             ReceiptError::Unsigned,
         ),
     ] {
-        let unchecked = verify_with(&request, &response.to_string(), ResponseOptions::default());
+        let unchecked = verify_with(&request, &response.to_string(), with_warnings());
         assert!(!unchecked.unwrap().receipt);
         let error = verify(&request, &response).unwrap_err();
         assert!(
@@ -61,7 +62,7 @@ fn with_a_log_key_a_proved_response_needs_its_receipt() {
 #[test]
 fn stored_receipts_pass_alone_for_their_model_and_time() {
     let file = |name| std::fs::read_to_string(format!("{STORED}/{name}")).unwrap();
-    let mut options = ResponseOptions::default();
+    let mut options = with_warnings();
     options.log_key = Some(file("serve/log/key.pub").parse().unwrap());
     let mut entries = Vec::new();
     for line in file("receipts.jsonl").lines() {
@@ -81,7 +82,7 @@ fn stored_receipts_pass_alone_for_their_model_and_time() {
         assert!(check(&verified.model_id, &options).is_ok());
         assert!(check("smollm2", &options).is_err());
         assert!(check("", &with_log_key()).is_err());
-        assert!(check("", &ResponseOptions::default()).is_err());
+        assert!(check("", &with_warnings()).is_err());
         let mut late = options;
         late.sent_at = Some(verified.created + 301);
         assert!(check("", &late).is_err());

@@ -1,6 +1,7 @@
 //! Tests verdicts on the Messages API, and on what the Responses API has from level 0.2.2 on. The
 //! honest responses are translations of the stored one, and a cheating server changes them.
 
+use crate::golden::with_warnings;
 use crate::golden::{
     in_responses_api, named_stream, read, signed, verify_after, verify_with, with, with_log_key,
 };
@@ -18,7 +19,7 @@ static CALL_ID: LazyLock<String> = LazyLock::new(|| {
     let request = with(&read("request"), json!({ "oldest_verifier": LEVEL }));
     let mut response = read("response");
     response["obelysk"]["oldest_verifier"] = json!(LEVEL);
-    match verify_with(&request, &response.to_string(), ResponseOptions::default()) {
+    match verify_with(&request, &response.to_string(), with_warnings()) {
         Err(ResponseError::Rejected(Mismatch::Field { proved, .. })) => {
             proved.trim_matches(['\\', '"']).to_owned()
         }
@@ -337,11 +338,7 @@ fn a_server_cannot_choose_between_the_prompts_of_two_apis() {
         [None, Some(Api::Chat), Some(Api::Messages)].map(|api| check(&request, api)),
         [false, false, true]
     );
-    let error = verify_with(
-        &request,
-        &body(Api::Messages, &request),
-        ResponseOptions::default(),
-    );
+    let error = verify_with(&request, &body(Api::Messages, &request), with_warnings());
     assert!(error.unwrap_err().to_string().contains("state its `api`"));
     // As a chat, these get a warning, or the same prompt.
     assert!(check(
@@ -353,7 +350,7 @@ fn a_server_cannot_choose_between_the_prompts_of_two_apis() {
         None
     ));
 
-    let mut options = ResponseOptions::default();
+    let mut options = with_warnings();
     let request = messages_request(json!({}));
     for (api, is_accepted) in [
         (Api::Messages, true),
@@ -392,11 +389,7 @@ fn a_custom_call_verifies_and_a_hosted_tool_is_reported() {
     }
 
     let request = responses_request(json!({ "tools": [tools[0], { "type": "web_search" }] }));
-    let verified = verify_with(
-        &request,
-        &body(Api::Responses, &request),
-        ResponseOptions::default(),
-    );
+    let verified = verify_with(&request, &body(Api::Responses, &request), with_warnings());
     assert_eq!(verified.unwrap().ignored, ["tools.web_search"]);
 }
 
@@ -423,7 +416,7 @@ fn a_receipt_covers_the_namespace_of_a_call() {
 #[test]
 fn references_are_resolved_from_earlier_verdicts() {
     let (request, response) = in_responses_api();
-    let stored = verify_with(&request, &response.to_string(), ResponseOptions::default())
+    let stored = verify_with(&request, &response.to_string(), with_warnings())
         .unwrap()
         .stored_items;
     let id = response["id"].as_str().unwrap();
@@ -444,12 +437,7 @@ fn references_are_resolved_from_earlier_verdicts() {
             let (_, text) = known.iter().find(|(known, _)| *known == id)?;
             Some(json!([{ "role": "user", "content": text }]).to_string())
         };
-        verify_after(
-            &referring,
-            &response.to_string(),
-            ResponseOptions::default(),
-            &lookup,
-        )
+        verify_after(&referring, &response.to_string(), with_warnings(), &lookup)
     };
     assert_eq!(verify(&[("msg_1", "Hi")]).unwrap().stored_items, stored);
     assert!(matches!(verify(&[]), Err(ResponseError::Unusable(_))));

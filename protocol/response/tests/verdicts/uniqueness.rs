@@ -1,6 +1,7 @@
 //! Tests the property of `docs/specification/threat-model.md`: whatever a server changes in an honest
 //! response, a strict verifier rejects it, or the change is one of the choices that the page lists.
 
+use crate::golden::with_warnings;
 use crate::golden::{chunk, chunks, named_stream, read, stream, verify_with, with};
 use obelysk_response::reply::{Api, translate};
 use obelysk_response::verify::{Mismatch, ResponseError, ResponseOptions, VerifiedMessage};
@@ -33,7 +34,7 @@ fn streamed(response: &Value) -> Vec<Value> {
 }
 
 fn verify_strictly(request: &Value, body: &str) -> Result<VerifiedMessage, ResponseError> {
-    let mut options = ResponseOptions::default();
+    let mut options = with_warnings();
     options.weights_checked = true;
     options.raw = true;
     // The stored prompt has the time of day, so no other time has a proof.
@@ -217,7 +218,7 @@ fn many_harmless_bytes_give_a_warning_too() {
 fn a_stream_that_stops_inside_arguments_gives_their_beginning() {
     let (request, response) = at_newest_level();
     let request = with(&request, json!({ "stream": true }));
-    let mut options = ResponseOptions::default();
+    let mut options = with_warnings();
     options.unfinished = true;
     let body = stream(&streamed(&response)[..5]);
     let verified = verify_with(&request, &body, options).unwrap();
@@ -231,7 +232,7 @@ fn a_stream_that_stops_inside_arguments_gives_their_beginning() {
 #[test]
 fn a_server_cannot_choose_between_the_expected_sampling_and_none() {
     let (request, response) = at_newest_level();
-    let mut options = ResponseOptions::default();
+    let mut options = with_warnings();
     options.default_sampling = Some("temperature=0.6".parse().unwrap());
     for (temperature, warns) in [(Value::Null, true), (json!(0), false)] {
         let request = with(&request, json!({ "temperature": temperature }));
@@ -254,7 +255,7 @@ fn a_call_cannot_have_the_id_of_an_earlier_one() {
         let mut request = with(&read("request"), json!({ "continue_final_message": true }));
         let messages = request["messages"].as_array_mut().unwrap();
         messages.push(json!({ "role": "assistant", "tool_calls": [call] }));
-        verify_with(&request, &response.to_string(), ResponseOptions::default())
+        verify_with(&request, &response.to_string(), with_warnings())
     };
     verify(&json!("other")).unwrap();
     let error = verify(&response["choices"][0]["message"]["tool_calls"][0]["id"]).unwrap_err();
@@ -281,7 +282,7 @@ fn pieces_that_clients_join_differently_are_rejected() {
     }
     // Python's client adds such nulls to the chunks that it hands over.
     let saved = json!(with_null).to_string();
-    verify_with(&request, &saved, ResponseOptions::default()).unwrap();
+    verify_with(&request, &saved, with_warnings()).unwrap();
 }
 
 #[test]
@@ -301,7 +302,7 @@ fn the_server_cannot_add_a_parsed_copy_or_an_empty_text() {
             .unwrap();
         *owner = with(owner, fields);
         assert!(verify_strictly(&request, &response.to_string()).is_err());
-        verify_with(&request, &response.to_string(), ResponseOptions::default()).unwrap();
+        verify_with(&request, &response.to_string(), with_warnings()).unwrap();
     }
 }
 

@@ -44,8 +44,11 @@ fn the_table_of_codes_is_complete() {
     let rows = table
         .lines()
         .filter_map(|line| line.strip_prefix("| `")?.split('`').next());
-    let documented: Vec<WarningCode> = rows.map(|code| code.parse().unwrap()).collect();
-    assert_eq!(documented, WarningCode::ALL);
+    let mut documented: Vec<WarningCode> = rows.map(|code| code.parse().unwrap()).collect();
+    let mut all = WarningCode::ALL.to_vec();
+    documented.sort();
+    all.sort();
+    assert_eq!(documented, all);
     for warning in [
         Warning::UncheckedWeights,
         Warning::UncheckedScale,
