@@ -4,7 +4,7 @@
 use crate::admission::Authenticator;
 use crate::answers::AnswerRecorder;
 use crate::cluster::ClusterGeneration;
-use crate::config::{EndpointConfig, EndpointError, Prove, Sampling};
+use crate::config::{EndpointConfig, EndpointError, Prove};
 use crate::erase::{self, LOG_FOLDER};
 use crate::gzip::GzipCache;
 use crate::health::Probes;

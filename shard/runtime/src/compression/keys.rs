@@ -196,7 +196,7 @@ pub(super) fn write_cached(home: &HomeFolder, path: &Path, bytes: &[u8], max_fil
         let _ = std::fs::remove_file(file.path());
     }
     let written = path.parent().map_or(Ok(()), std::fs::create_dir_all);
-    let written = (written.map_err(Error::from)).and_then(|()| write_atomic(path, bytes));
+    let written = (written.map_err(crate::Error::from)).and_then(|()| write_atomic(path, bytes));
     if let Err(error) = written {
         tracing::warn!(%error, "a result is not cached");
     }
