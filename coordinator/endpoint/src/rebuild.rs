@@ -62,6 +62,12 @@ pub fn prompt_warnings(
     body: &[u8],
     tokenizer: &TextTokenizer,
     template: &ChatTemplate,
+    dialect: Dialect,
 ) -> Result<Warnings, RebuildError> {
-    Ok(reply::prompt_warnings(body, tokenizer, template.as_ref())?)
+    Ok(reply::prompt_warnings(
+        body,
+        tokenizer,
+        template.as_ref(),
+        dialect,
+    )?)
 }

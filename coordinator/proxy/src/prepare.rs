@@ -78,10 +78,14 @@ impl Proxy {
             request.check_obeyed(false)?;
         }
         for _ in 0..MAX_REMOVAL_ROUNDS {
-            if request.ignored.is_empty() {
+            // Beside a stop sequence, strict tools are listed although they are obeyed.
+            let is_unused =
+                |name: &&String| *name != STRICT || request.disobeyed().any(|it| it == STRICT);
+            let ignored: Vec<String> = request.ignored.iter().filter(is_unused).cloned().collect();
+            if ignored.is_empty() {
                 break;
             }
-            self.remove_ignored(&mut body, &request.ignored);
+            self.remove_ignored(&mut body, &ignored);
             (request, prompts) = self.read(kind, &body, sent_at)?;
         }
         self.check_verifiable(&request, sent_at)?;

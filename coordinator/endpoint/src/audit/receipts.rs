@@ -8,7 +8,7 @@ use crate::answers::{CANCELLED, FAILED};
 use crate::receipt::{Api, ClientReceipts, DeliveredAnswer, End, Exchange, MAX_SKEW_SECONDS};
 use obelysk_model::import::TextTokenizer;
 use obelysk_response::reply::{
-    Dialect, EncodedPrompt, Prompt, Reply, ReplyDecoder, Request, STRICT, is_truncation,
+    Dialect, EncodedPrompt, Kind, Prompt, Reply, ReplyDecoder, Request, STRICT, is_truncation,
 };
 
 /// The reason why an entry is not shown to be what the client received.
@@ -99,7 +99,11 @@ pub(super) fn compare(
     let served = earlier.as_ref().map_or(prompt, |earlier| &earlier.prompt);
     require(model.gives_tokens(served, line, body), "prompt")?;
     let date = check_date(exchange, served, entry)?;
-    let prompt_warning = earlier.as_ref().map(|earlier| earlier.warning);
+    let chose_level = request.kind == Kind::Chat
+        && !request.has_known_level()
+        && !model.is_newest_prompt(original, line, body);
+    let prompt_warning = (earlier.as_ref().map(|earlier| earlier.warning))
+        .or(Dialect::Unnamed.warning().filter(|_| chose_level));
     let choices = |dialect: Dialect| Choices {
         date,
         dialect_warning: prompt_warning.or(dialect.warning()),
@@ -126,7 +130,7 @@ pub(super) fn compare(
         for is_released in [false, true] {
             let reading = Reading {
                 dialect,
-                has_earlier_prompt: earlier.is_some(),
+                has_earlier_prompt: earlier.as_ref().is_some_and(|it| it.skips_reasoning),
                 is_released,
             };
             let Some(encoded) = reading.encode(exchange, request, signed.index, entry) else {

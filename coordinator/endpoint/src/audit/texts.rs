@@ -164,6 +164,8 @@ pub(super) struct EarlierPrompt {
     pub prompt: Prompt,
     /// The warning of that release's dialect.
     pub warning: &'static str,
+    /// Whether that release makes the model skip its reasoning before JSON.
+    pub skips_reasoning: bool,
 }
 
 /// Parses the logged prompt or messages (`body.asked`) in the same way as the server.
@@ -329,18 +331,36 @@ impl AuditedModel {
             && !self.gives_tokens(&named, line, body)
         {
             let warning = Dialect::Unnamed.warning()?;
-            return Some(EarlierPrompt { prompt, warning });
+            return Some(EarlierPrompt {
+                prompt,
+                warning,
+                skips_reasoning: false,
+            });
         }
         let usual = parse_prompt(Kind::Chat, original, Dialect::Current)?;
         let in_dialect = |dialect: Dialect| {
             let mut prompt = parse_prompt(Kind::Chat, original, dialect)?;
             prompt.skip_reasoning();
             let warning = dialect.warning().unwrap_or(SKIPPED_REASONING);
-            (prompt != usual && self.gives_tokens(&prompt, line, body))
-                .then_some(EarlierPrompt { prompt, warning })
+            (prompt != usual && self.gives_tokens(&prompt, line, body)).then_some(EarlierPrompt {
+                prompt,
+                warning,
+                skips_reasoning: true,
+            })
         };
         let earlier = Dialect::ALL.into_iter().find_map(in_dialect);
         earlier.filter(|_| !self.gives_tokens(&usual, line, body))
+    }
+
+    /// Whether the chat `original` gives the prompt tokens of a log entry at the newest level.
+    pub(super) fn is_newest_prompt(&self, original: &Value, line: &Line, body: &Body) -> bool {
+        let newest = parse_at(
+            Kind::Chat,
+            original,
+            Dialect::Current,
+            VerifierLevel::NEWEST,
+        );
+        newest.is_some_and(|prompt| self.gives_tokens(&prompt, line, body))
     }
 
     /// Whether the files needed to tokenise this prompt are available, so that a failure of

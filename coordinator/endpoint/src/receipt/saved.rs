@@ -2,7 +2,6 @@
 
 use crate::checkpoint::LogKey;
 use obelysk_response::receipt::{Receipt, ReceiptError, SavedExchange, SignedAnswer};
-use obelysk_response::reply::is_parameter;
 use obelysk_response::reply::{Request, RequestError};
 use obelysk_response::warnings::{WarningCode, Warnings};
 use std::collections::{BTreeMap, BTreeSet};
@@ -96,11 +95,10 @@ impl ClientReceipts {
     #[must_use]
     pub fn warnings(&self) -> Warnings {
         let ignoring = self.exchanges.iter().filter(|exchange| {
-            exchange
-                .receipt
-                .ignored
-                .iter()
-                .any(|name| is_parameter(name))
+            let request = exchange.request.as_ref();
+            let is_harmless =
+                |name: &String| request.is_ok_and(|it| it.is_harmless_to_ignore(name));
+            !exchange.receipt.ignored.iter().all(is_harmless)
         });
         let cut = self.exchanges.iter().map(|exchange| exchange.failed.len());
         let has_default =

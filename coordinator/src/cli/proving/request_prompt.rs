@@ -7,21 +7,19 @@ use obelysk_endpoint::Dialect;
 use obelysk_node::ModelFolder;
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_sdk::{WarningCode, Warnings};
-use std::collections::BTreeMap;
 use std::path::Path;
 
-/// The token ids of a request's prompt.
+/// One way in which a server may have read a request.
 pub struct RequestPrompt {
-    /// The ids in the current dialect.
+    /// The prompt's token ids.
     pub ids: Vec<u32>,
-    /// The ids in earlier dialects, where they differ.
-    pub earlier_ids: BTreeMap<Dialect, Vec<u32>>,
-    /// Warnings about the template, and about fields that were left out.
+    /// Warnings about this reading, the template, and fields that were left out.
     pub warnings: Warnings,
 }
 
-/// Returns the token ids of the request's prompt, from the model's own tokenizer and template.
-pub fn read(model: &ModelFolder, file: &Path) -> Result<RequestPrompt, Failure> {
+/// Returns the request's prompt in each dialect that gives another one, newest first. The model's own
+/// tokenizer and template build it.
+pub fn read(model: &ModelFolder, file: &Path) -> Result<Vec<RequestPrompt>, Failure> {
     let files = ModelFiles::of(model);
     let tokenizer = files.tokenizer().map_err(Failure::input)?;
     let encoder = PromptEncoder::new(&files, tokenizer.clone());
@@ -29,11 +27,7 @@ pub fn read(model: &ModelFolder, file: &Path) -> Result<RequestPrompt, Failure> 
     let mut warnings = Warnings::default();
     warnings.add_all(WarningCode::UNCHECKED_TEMPLATE, encoder.template_warning());
     let body = read_text(file)?;
-    let rebuild = |dialect| {
-        obelysk_endpoint::rebuild_prompt_with(body.as_bytes(), &tokenizer, template, dialect)
-    };
     let invalid = |error| Failure::input(format!("{}: {error}", file.display()));
-    let ids = rebuild(Dialect::Current).map_err(invalid)?;
     let skipped = obelysk_endpoint::skipped_parameters(body.as_bytes()).map_err(invalid)?;
     let warning = (!skipped.is_empty()).then(|| {
         format!(
@@ -43,17 +37,22 @@ pub fn read(model: &ModelFolder, file: &Path) -> Result<RequestPrompt, Failure> 
         )
     });
     warnings.add_all(WarningCode::IGNORED_PARAMETER, warning);
-    if let Some(template) = template {
-        let found = obelysk_endpoint::prompt_warnings(body.as_bytes(), &tokenizer, template);
-        warnings.append(&found.map_err(invalid)?);
+    let rebuild = |dialect: Dialect| {
+        let body = body.as_bytes();
+        let ids = obelysk_endpoint::rebuild_prompt_with(body, &tokenizer, template, dialect)?;
+        let mut warnings = warnings.clone();
+        warnings.add_all(WarningCode::EARLIER_DIALECT, dialect.warning());
+        if let Some(template) = template {
+            warnings.append(&obelysk_endpoint::prompt_warnings(
+                body, &tokenizer, template, dialect,
+            )?);
+        }
+        Ok(RequestPrompt { ids, warnings })
+    };
+    let mut prompts: Vec<_> = Dialect::ALL.into_iter().flat_map(rebuild).collect();
+    if prompts.is_empty() {
+        rebuild(Dialect::Current).map_err(invalid)?;
     }
-    Ok(RequestPrompt {
-        warnings,
-        earlier_ids: Dialect::ALL
-            .into_iter()
-            .filter_map(|dialect| Some((dialect, rebuild(dialect).ok()?)))
-            .filter(|(_, other)| *other != ids)
-            .collect(),
-        ids,
-    })
+    prompts.dedup_by(|a, b| a.ids == b.ids);
+    Ok(prompts)
 }

@@ -7,6 +7,7 @@
 use super::ancestors::Ancestors;
 use super::expectations::{self, explain_rejection};
 use super::ranking::{Ranking, check_candidates};
+use super::request_prompt::RequestPrompt;
 use super::score_report::ScoredSequences;
 use super::texts::{TextDecoder, print_classification, sampling_params, sequence_lengths};
 use super::{hidden_text, request_prompt, strict, verify_response};
@@ -73,18 +74,17 @@ fn build_verifier<'a>(
     let Some(file) = &args.prompt_from else {
         return Ok(ancestors.offer_to(expectations::build_verifier(model, args)?));
     };
-    let request = request_prompt::read(model.folder(), file)?;
+    let mut prompts = request_prompt::read(model.folder(), file)?;
     let verifier = ancestors.offer_to(expectations::build_verifier(model, args)?);
-    caveats.append(&request.warnings);
     // An earlier release may have rendered the request as another prompt.
-    for (dialect, ids) in request.earlier_ids {
-        let earlier = verifier.clone().prompt(Prompt::Ids(ids));
-        if earlier.prepare(proof).is_ok_and(|it| it.run().is_ok()) {
-            caveats.add_all(WarningCode::EARLIER_DIALECT, dialect.warning());
-            return Ok(earlier);
-        }
-    }
-    Ok(verifier.prompt(Prompt::Ids(request.ids)))
+    let is_proved = |prompt: &RequestPrompt| {
+        let verifier = verifier.clone().prompt(Prompt::Ids(prompt.ids.clone()));
+        verifier.prepare(proof).is_ok_and(|it| it.run().is_ok())
+    };
+    let earlier = prompts.iter().skip(1).position(is_proved);
+    let prompt = prompts.swap_remove(earlier.map_or(0, |index| index + 1));
+    caveats.append(&prompt.warnings);
+    Ok(verifier.prompt(Prompt::Ids(prompt.ids)))
 }
 
 fn verify_and_print(

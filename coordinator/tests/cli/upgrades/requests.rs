@@ -46,13 +46,16 @@ fn a_parameter_is_obeyed_or_refused_unless_it_changes_nothing() {
     }
 
     let unsupported = json!({
-        "add_special_tokens": false, "allowed_token_ids": [1], "audio": {}, "background": true,
-        "bad_words": ["a"], "best_of": 2, "chat_template": "a", "dry_multiplier": 1,
-        "dynatemp_range": 1, "functions": [{}], "grammar": "root ::= a", "guided_grammar": "a",
-        "guided_whitespace_pattern": " ", "ignore_eos": true, "include_reasoning": false,
-        "include_stop_str_in_output": true, "json_schema": {}, "length_penalty": 2,
-        "logits_processors": ["a"], "lora": [{}], "min_tokens": 2, "mirostat": 1,
-        "modalities": ["audio"], "moderation": {}, "n_probs": 2, "oldest_verifier": "0.2.1",
+    "add_special_tokens": false, "allowed_token_ids": [1], "audio": {}, "background": true,
+    "bad_words": ["a"], "best_of": 2, "chat_template": "a", "dry_multiplier": 1,
+    "dynatemp_range": 1, "functions": [{}], "grammar": "root ::= a", "guided_grammar": "a",
+    "guided_whitespace_pattern": " ", "ignore_eos": true, "include_reasoning": false,
+    "include_stop_str_in_output": true, "json_schema": {}, "length_penalty": 2,
+    "logits_processors": ["a"], "lora": [{}], "min_tokens": 2, "mirostat": 1,
+    "modalities": ["audio"], "moderation": {}, "n_probs": 2, "oldest_verifier": "0.2.1",
+    });
+    let more_unsupported = json!({
+        "output_format": {}, "stop_sequences": ["a"], "system": "a", "thinking": {},
         "prompt_embeds": "a", "prompt_logprobs": 1, "repeat_penalty": 1.1,
         "repetition_detection": { "a": 1 }, "return_tokens_as_token_ids": true,
         "skip_special_tokens": false, "spaces_between_special_tokens": false,
@@ -74,7 +77,7 @@ fn a_parameter_is_obeyed_or_refused_unless_it_changes_nothing() {
         assert_eq!(response.status, 400, "{fields}");
         assert_eq!(response.json()["error"]["param"], name, "{fields}");
     };
-    for fields in [unsupported, unprovable, invalid] {
+    for fields in [unsupported, more_unsupported, unprovable, invalid] {
         for (name, value) in fields.as_object().unwrap() {
             assert_refused(&server, json!({ name: value }), name);
         }

@@ -147,11 +147,10 @@ pub fn verify_receipt_after(
     // Without the model, what it supports is unknown. Only what no model supports is not waived.
     for name in &receipt.ignored {
         let request = signed.request.as_ref().ok();
-        let request = request.filter(|it| it.ignores(name) && name != crate::reply::STRICT);
-        if name == "prove" || request.is_some_and(|it| it.disobeyed().all(|other| other != name)) {
+        if request.is_some_and(|it| it.is_harmless_to_ignore(name)) {
             continue;
         }
-        let code = if request.is_some() {
+        let code = if request.is_some_and(|it| it.ignores(name)) && name != crate::reply::STRICT {
             WarningCode::IGNORED_PARAMETER
         } else {
             WarningCode::WAIVED_PARAMETER

@@ -97,7 +97,7 @@ pub fn take(
             add_reasoning(&sent, &mut conversation.messages);
         }
         if dialect == Dialect::Current && level.keeps_whole_request() {
-            add_names(&sent, &mut conversation.messages)?;
+            add_names(&sent, &mut conversation.messages);
         }
         let preamble = match turns_reasoning_on(&conversation.variables) {
             // Earlier dialects have reasoning in the content, which would then not be JSON.
@@ -131,18 +131,15 @@ fn turns_reasoning_on(variables: &BTreeMap<String, Value>) -> Option<bool> {
 }
 
 /// Copies the `name` of each sent message. A tool's result has the name of its call instead.
-fn add_names(sent: &[Map<String, Value>], converted: &mut [Value]) -> Result<(), RequestError> {
-    for (index, (sent, message)) in sent.iter().zip(converted).enumerate() {
-        match sent.get("name").filter(|_| message["role"] != "tool") {
-            None | Some(Value::Null) => {}
-            Some(name @ Value::String(_)) => message["name"] = name.clone(),
-            Some(_) => {
-                let path = format!("messages[{index}].name");
-                return Err(RequestError::invalid_value(&path, "must be a text"));
-            }
+fn add_names(sent: &[Map<String, Value>], converted: &mut [Value]) {
+    for (sent, message) in sent.iter().zip(converted) {
+        if let Some(name) = sent
+            .get("name")
+            .filter(|it| !it.is_null() && message["role"] != "tool")
+        {
+            message["name"] = name.clone();
         }
     }
-    Ok(())
 }
 
 /// Copies the reasoning of each sent message, under every name that templates use.

@@ -388,13 +388,24 @@ impl Fields {
                     return Err(RequestError::unsupported_parameter(&name, hint));
                 }
                 Fallback::Sampler(_) => wants_sampling || !SAMPLING_ONLY.contains(&name.as_str()),
-                Fallback::Report => name == "reasoning_effort",
+                Fallback::Report => asks_for_other_answer(&name, &value),
             };
             needed.extend(is_needed.then(|| name.clone()));
             names.push(name);
         }
         names.sort();
         Ok(IgnoredFields { names, needed })
+    }
+}
+
+/// Whether a field that this route or level does not read is meant to change the answer.
+fn asks_for_other_answer(name: &str, value: &Value) -> bool {
+    match name {
+        "reasoning_effort" => true,
+        "reasoning" => !value["effort"].is_null(),
+        "output_config" => !(value["effort"].is_null() && value["format"].is_null()),
+        // Otherwise a server could answer a request of the Messages API as a chat without them.
+        _ => super::anthropic::OWN_PARAMETERS.contains(&name),
     }
 }
 

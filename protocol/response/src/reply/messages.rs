@@ -135,7 +135,18 @@ pub(crate) fn read_content(
         Some(Value::String(text)) => Ok(text.clone()),
         // An answer that ended while the model reasoned has no content, and clients send it back.
         None | Some(Value::Null) if message.get("role").is_some_and(|it| it == "assistant") => {
-            Ok(String::new())
+            let is_given = |name: &&str| message.get(*name).is_some_and(|it| !it.is_null());
+            match ["audio", "function_call", "refusal"]
+                .into_iter()
+                .find(is_given)
+            {
+                Some(name) => invalid(
+                    index,
+                    name,
+                    "is not supported: use `content` or `tool_calls`",
+                ),
+                None => Ok(String::new()),
+            }
         }
         Some(Value::Array(parts)) => match texts_of(parts) {
             Some(texts) => Ok(texts.join("\n")),

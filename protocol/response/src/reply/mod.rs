@@ -72,7 +72,7 @@ pub use output::{
 pub use overlap::{has_one_reading, is_only_for_messages};
 pub use pair::TextPair;
 #[doc(hidden)]
-pub use parameters::{changes_answer, is_parameter};
+pub use parameters::changes_answer;
 pub use prompt::{Chat, Completion, EncodedPrompt, Prompt};
 #[doc(hidden)]
 pub use rebuild::prompt_warnings;

@@ -25,6 +25,14 @@ impl Request {
         self.ignored.iter().filter(is_needed).map(String::as_str)
     }
 
+    /// Whether every server ignores this parameter, and the answer cannot depend on it. This needs no
+    /// model, so it judges what a receipt lists as ignored.
+    #[must_use]
+    pub fn is_harmless_to_ignore(&self, name: &str) -> bool {
+        let is_unneeded = || self.disobeyed().all(|other| other != name);
+        name == "prove" || (name != STRICT && self.ignores(name) && is_unneeded())
+    }
+
     /// Checks that no parameter is [disobeyed](Self::disobeyed). With `excuses_sampling`, the answer
     /// may be greedy although the request samples.
     ///
@@ -49,7 +57,7 @@ impl Request {
             Some(Fallback::Sampler(hint) | Fallback::Refuse(hint)) => hint,
             _ if name == STRICT => NO_STRICT_TOOLS,
             _ if names_strict_tool(name) => NO_STRICT_SCHEMA,
-            _ => "only a chat has it",
+            _ => "it belongs to another route, or another parameter replaces it",
         };
         Err(RequestError::unsupported_parameter(name, hint))
     }

@@ -340,17 +340,6 @@ pub fn changes_answer(name: &str, value: &Value) -> bool {
     !(value.is_null() || is_data || is_harmless || parameter.is_neutral(value))
 }
 
-/// Returns whether a name in a response's `ignored` could be that of a parameter which changes the
-/// answer. Unknown fields and built-in tools cannot.
-#[must_use]
-pub fn is_parameter(name: &str) -> bool {
-    let has_effect =
-        |it: &Parameter| matches!(it.fallback, Fallback::Sampler(_) | Fallback::Refuse(_));
-    Parameter::named(name).is_some_and(has_effect)
-        || name == "reasoning_effort"
-        || name.ends_with(".strict")
-}
-
 impl Parameter {
     /// Finds a parameter by its name.
     pub fn named(name: &str) -> Option<&'static Self> {

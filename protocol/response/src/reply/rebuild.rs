@@ -39,8 +39,9 @@ pub fn prompt_warnings(
     body: &[u8],
     tokenizer: &dyn Tokenize,
     template: &Template,
+    dialect: Dialect,
 ) -> Result<Warnings, RequestError> {
-    Ok(read_prompt(body, Dialect::Current)?.warnings(tokenizer, template))
+    Ok(read_prompt(body, dialect)?.warnings(tokenizer, template))
 }
 
 fn read_prompt(body: &[u8], dialect: Dialect) -> Result<Prompt, RequestError> {

@@ -54,10 +54,11 @@ impl Terms {
         })
     }
 
-    /// Returns the terms that a response may have had if the client did not keep its `obelysk`.
+    /// Returns the terms that a response may have had if the client did not keep its `obelysk`. The
+    /// newest come first, since an earlier level that fits too may give a warning.
     pub(crate) fn possible(expected_sampling: Option<DefaultSampling>) -> Vec<Self> {
         let announced = VerifierLevel::ALL.into_iter();
-        let mut all = vec![Self::default()];
+        let mut all = Vec::new();
         for level in announced.filter(|level| level.is_announced()).map(Some) {
             let samplings = [None].into_iter().chain(expected_sampling.map(Some));
             all.extend(samplings.map(|default_sampling| Self {
@@ -65,6 +66,7 @@ impl Terms {
                 default_sampling,
             }));
         }
+        all.push(Self::default());
         all
     }
 

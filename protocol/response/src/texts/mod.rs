@@ -163,10 +163,14 @@ impl<P> Expected<P> {
             let is_early = reader.end(sequence) == Some(CompletionEnd::CutOff)
                 && !has_stopped
                 && self.max_tokens != Some(tokens);
-            let is_late = self.max_tokens.is_some_and(|limit| tokens > limit);
+            let is_late = reader.end(sequence) == Some(CompletionEnd::GoesOn)
+                || self.max_tokens.is_some_and(|limit| tokens > limit);
             is_compared && !sequence.is_scored && (is_early || is_late)
         };
         let (_, sequence) = sequences.iter().enumerate().find(is_cut)?;
+        if reader.end(sequence) == Some(CompletionEnd::GoesOn) {
+            return Some("the prover chose to let the answer go on after its end token".to_owned());
+        }
         let tokens = sequence.completion.len();
         Some(format!(
             "the prover chose where to cut the answer off, after {tokens} tokens: if that was your \

@@ -183,12 +183,12 @@ pub(super) fn store(home: Option<&HomeFolder>, name: &[u32], keys: &[Key]) {
     let Some(home) = home else { return };
     let mut bytes = encode(keys);
     bytes.extend(checksum(name, &bytes).as_bytes());
-    write_cached(home, &path(home, name), &bytes, MAX_CACHED);
+    write_cached(&path(home, name), &bytes, MAX_CACHED);
 }
 
 /// Writes a file of the cache, and only logs a failure. The oldest files in its folder are deleted, so that it
 /// has at most `max_files`.
-pub(super) fn write_cached(home: &HomeFolder, path: &Path, bytes: &[u8], max_files: usize) {
+pub(super) fn write_cached(path: &Path, bytes: &[u8], max_files: usize) {
     let entries = path.parent().and_then(|folder| folder.read_dir().ok());
     let mut files: Vec<_> = entries.into_iter().flatten().flatten().collect();
     files.sort_by_cached_key(|file| file.metadata().and_then(|it| it.modified()).ok());
@@ -213,7 +213,7 @@ mod tests {
         let home = HomeFolder::find(Some(folder.path().to_owned())).unwrap();
         let path = |index: u64| home.cache().join("keys").join(index.to_string());
         for index in 0..5 {
-            write_cached(&home, &path(index), b"key", 3);
+            write_cached(&path(index), b"key", 3);
             let file = std::fs::File::open(path(index)).unwrap();
             file.set_modified(UNIX_EPOCH + Duration::from_secs(index))
                 .unwrap();

@@ -86,7 +86,7 @@ pub fn wrap(
     put_count(&mut file, compressed_bytes.len());
     file.extend(compressed_bytes.iter().chain(&gates));
     let wrapped = WrappedProof::new(compressed, gates).map_err(faulty)?;
-    keys::write_cached(home, &path, &file, MAX_CACHED);
+    keys::write_cached(&path, &file, MAX_CACHED);
     Ok(wrapped)
 }
 
