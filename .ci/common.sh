@@ -121,5 +121,5 @@ assert fidelity["top1_agreement"] >= 0.98 and fidelity["divergence"] <= 0.0003, 
 if sys.argv[2] == "full":
     assert fidelity["top1_agreement"] >= 0.99 and fidelity["tokens"] >= 6_000, fidelity
 PYTHON
-    with_timeout 5m "$obelysk" verify "$ci/smollm2.obk" --model smollm2 --chat --prompt "$question" --completion "The planet known as the red planet is Mars."
+    with_timeout 5m "$obelysk" verify "$ci/smollm2.obk" --model smollm2 --chat --prompt "$question" --max-tokens 10 --completion "The planet known as the red planet is Mars."
 }

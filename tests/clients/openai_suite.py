@@ -52,7 +52,7 @@ class Answers(unittest.TestCase):
             with urllib.request.urlopen(BASE.removesuffix("/v1") + state["file_url"]) as response:
                 file.write(response.read())
             file.flush()
-            verify = [*OBELYSK, "verify", file.name, "--model", MODEL, "--chat", "--prompt", QUESTION]
+            verify = [*OBELYSK, "verify", file.name, "--model", MODEL, "--chat", "--prompt", QUESTION, "--max-tokens", "8"]
             completion_options = ["--completion", answer.choices[0].message.content, "--sequence", str(state["sequence"])]
             subprocess.run([*verify, *completion_options], check=True, stdout=subprocess.DEVNULL)
 
@@ -123,8 +123,8 @@ class ErrorsAndSampling(unittest.TestCase):
         several = ask(temperature=1.5, n=3, seed=7, **unproved)
         self.assertEqual([choice.index for choice in several.choices], [0, 1, 2])
         self.assertEqual([proof["seed"] for proof in several.obelysk["proofs"]], [7, 8, 9])
-        partly = ask(temperature=0.8, seed=7, model=SAMPLING_MODEL, extra_body={"prove": False, "min_p": 0.05})
-        self.assertEqual((partly.obelysk["ignored"], partly.choices[0].message), (["min_p"], first.choices[0].message))
+        partly = ask(temperature=0.8, seed=7, model=SAMPLING_MODEL, extra_body={"prove": False, "verbosity": "low"})
+        self.assertEqual((partly.obelysk["ignored"], partly.choices[0].message), (["verbosity"], first.choices[0].message))
 
     def test_a_nonce_fixes_the_seed(self) -> None:
         """The manual's recipe gives a signature, and the seed is its hash."""

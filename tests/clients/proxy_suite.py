@@ -89,8 +89,8 @@ class ProxySuite(unittest.TestCase):
         messages: Any = [QUESTION]
 
         def ask(pieces: list[str]) -> None:
-            for chunk in client.chat.completions.create(model="gpt", messages=messages, stream=True):
-                pieces.append(chunk.choices[0].delta.content or "")
+            stream = client.chat.completions.create(model="gpt", messages=messages, stream=True)
+            pieces.extend(chunk.choices[0].delta.content or "" for chunk in stream)
 
         with self.proxy() as proxy, client_of(proxy) as client:
             interrupted: list[str] = []

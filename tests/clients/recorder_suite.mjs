@@ -163,13 +163,13 @@ test("a type with another reading is rejected, also if the recorder is not stric
 
 test("a warning is a rejection unless it is allowed", async () => {
   const verify = async (options) => {
-    const { recorder, client } = recordedClient([], options);
-    await client.chat.completions.create({ ...chat, typical_p: 0.5 });
+    const { recorder, client } = recordedClient([], { addFields: false, ...options });
+    await client.chat.completions.create({ ...chat, temperature: 0.5 });
     return (await recorder.verify())[0].warningCodes;
   };
-  await assert.rejects(verify({}), { name: "Rejected", warningCodes: ["ignored_parameter"] });
+  await assert.rejects(verify({}), { name: "Rejected", warningCodes: ["server_seed"] });
   await assert.rejects(verify({ strict: undefined }), { name: "Error" });
-  assert.deepEqual(await verify({ allow: ["ignored_parameter"] }), ["ignored_parameter"]);
+  assert.deepEqual(await verify({ allow: ["server_seed"] }), ["server_seed"]);
 });
 
 /** Returns a function that gives each turn's request, in a chat that no other test has had. */

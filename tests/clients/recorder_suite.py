@@ -208,15 +208,15 @@ class Failures(unittest.TestCase):
         self.assertRaises(httpx.DecodingError, recorder.verify)
 
     def test_a_warning_is_a_rejection_unless_it_is_allowed(self) -> None:
-        """The server cannot obey `typical_p`."""
-        for options in ({}, {"allow": ["ignored_parameter"]}, {"strict": False}):
-            recorder, client = recorded_client(**options)
-            client.chat.completions.create(**CHAT, extra_body={"typical_p": 0.5})
+        """Without the added fields, the server chooses the seed."""
+        for options in ({}, {"allow": ["server_seed"]}, {"strict": False}):
+            recorder, client = recorded_client(add_fields=False, **options)
+            client.chat.completions.create(**CHAT, temperature=0.5)
             try:
                 outcome = ("accepted", recorder.verify()[0].warning_codes)
             except obelysk.Rejected as error:
                 outcome = ("rejected", error.warning_codes)
-            self.assertEqual(outcome, ("accepted" if options else "rejected", ["ignored_parameter"]))
+            self.assertEqual(outcome, ("accepted" if options else "rejected", ["server_seed"]))
 
     def test_mistakes_are_errors(self) -> None:
         """A recorder that was never attached must not report success."""

@@ -7,6 +7,8 @@ Chat = list[dict[str, str]]
 Request = str | Chat
 # Contents by file name: bytes, or a value that is written as JSON.
 Files = dict[str, Any]
+# Begins a template that would otherwise be refused, because it leaves out a message.
+EVERY_MESSAGE = "{% for message in messages %}{{ message.content }}{% endfor %}|"
 
 
 @dataclass(frozen=True)
@@ -21,8 +23,9 @@ class Case:
 
 
 def chat(*turns: str) -> Chat:
-    """Builds a chat from turns such as "user:Hello"."""
-    return [dict(zip(("role", "content"), turn.split(":", 1), strict=True)) for turn in turns]
+    """Builds a chat from turns such as "user:Hello". Its keys are sorted, as Obelysk gives them to a template."""
+    pairs = (turn.split(":", 1) for turn in turns)
+    return [{"content": content, "role": role} for role, content in pairs]
 
 
 CHATS: list[Request] = [

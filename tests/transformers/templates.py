@@ -1,12 +1,15 @@
 """Chat templates: published ones, and one small template for each variable, filter, test and method that such templates use."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 from importlib.metadata import distribution
 from pathlib import Path
 
-from case import CHATS, Case, Request, chat
+from case import CHATS, EVERY_MESSAGE, Case, Request, chat
 from variants import CONFIG, POCKET
 
+# These print a message only if it is a list of parts, so transformers silently leaves out a plain text.
+ONLY_PARTS = ("idefics2", "idefics3", "llava_next")
 # One template a line, which prints the expressions between the semicolons. `s` is the text of the last message.
 EXPRESSIONS = r"""
 tools is none ; documents is none ; tools is defined ; add_generation_prompt ; bos_token ; eos_token ; unk_token is defined
@@ -88,11 +91,12 @@ def case(name: str, template: bytes, requests: list[Request]) -> Case:
 def cases() -> Iterator[Case]:
     for line in EXPRESSIONS.strip().splitlines():
         printed = "|".join(f"{{{{ {expression} }}}}" for expression in line.split(" ; "))
-        yield case(f"expression {line}", ("{% set s = messages[-1].content %}" + printed).encode(), SAMPLES)
+        yield case(f"expression {line}", (EVERY_MESSAGE + "{% set s = messages[-1].content %}" + printed).encode(), SAMPLES)
     for template in STATEMENTS:
-        yield case(f"statement {template!r}", template.encode(), SAMPLES)
+        yield case(f"statement {template!r}", (EVERY_MESSAGE + template).encode(), SAMPLES)
     published = sorted(Path(str(distribution("trl").locate_file("trl/chat_templates"))).glob("*.jinja"))
     assert len(published) > 100, "trl no longer has its chat templates there"
     for path in published:
         if not path.stem.endswith("_training"):
-            yield case(f"template {path.stem}", path.read_bytes(), CHATS)
+            refusal = "would not reach the model" if path.stem in ONLY_PARTS else None
+            yield replace(case(f"template {path.stem}", path.read_bytes(), CHATS), refusal=refusal)

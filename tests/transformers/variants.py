@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from case import CHATS, Case, Files, Request
+from case import CHATS, EVERY_MESSAGE, Case, Files, Request
 from huggingface_hub import snapshot_download
 
 CONFIG = "tokenizer_config.json"
@@ -130,6 +130,8 @@ def token_variants(tokenizer: dict[str, Any]) -> dict[str, Files]:
 def option_variants(byte_level: dict[str, Any], pieces: dict[str, Any], wordpiece: dict[str, Any]) -> dict[str, Files]:
     """The choice of the class, its own options, and the places of a template."""
     legacy = {CONFIG: {"legacy": True}}
+    line_ends = EVERY_MESSAGE + "{{ eos_token }}\r\n{% if 1 %}\r\na\r{% endif %}\r\n"
+    with_token = EVERY_MESSAGE + "{{ bos_token }}"
     named = [{"name": "tool_use", "template": "tools"}, {"name": "default", "template": TEMPLATE}]
     filler = {f"filler{i}": len(byte_level["model"]["vocab"]) + i for i in range(100_000)}
     large = byte_level | {"model": byte_level["model"] | {"vocab": byte_level["model"]["vocab"] | filler}}
@@ -155,12 +157,10 @@ def option_variants(byte_level: dict[str, Any], pieces: dict[str, Any], wordpiec
         "BERT without a post-processor": model(wordpiece, "bert", None, {"tokenizer.json": {"post_processor": None}}),
         "BERT with other ends": model(wordpiece, "bert", None, {MAP: {"cls_token": "[MASK]", "unk_token": "[PAD]"}}),
         "pad token of the file": model(wordpiece, "bert", "PreTrainedTokenizerFast", {}),
-        "template file": model(
-            byte_level, "gpt2", None, {"chat_template.jinja": b"{{ eos_token }}\r\n{% if 1 %}\r\na\r{% endif %}\r\n"}
-        ),
+        "template file": model(byte_level, "gpt2", None, {"chat_template.jinja": line_ends.encode()}),
         "template list": model(byte_level, "gpt2", None, {CONFIG: {"chat_template": named}}),
         "template object": model(byte_level, "gpt2", None, {CONFIG: {"chat_template": {"default": TEMPLATE, "rag": "a"}}}),
-        "template folder": model(byte_level, "gpt2", None, {"additional_chat_templates/default.jinja": b"a{{ bos_token }}"}),
+        "template folder": model(byte_level, "gpt2", None, {"additional_chat_templates/default.jinja": with_token.encode()}),
     }
     for option, value in [("do_lower_case", False), ("strip_accents", False), ("tokenize_chinese_chars", False)]:
         variants[f"BERT {option}"] = model(wordpiece, "bert", "BertTokenizer", {CONFIG: {option: value}})
@@ -190,7 +190,7 @@ def cases(cache: Path) -> Iterator[Case]:
 
     only_one = {
         "added_tokens_decoder": {"0": token(byte_level["added_tokens"][0]["content"], special=True)},
-        "chat_template": "a",
+        "chat_template": EVERY_MESSAGE,
     }
     files = model(byte_level, "gpt2", None, {CONFIG: only_one | dict.fromkeys(["bos_token", "eos_token", "unk_token"])})
     yield Case("variant added tokens that the config omits", files, requests, class_drops_parts=True)

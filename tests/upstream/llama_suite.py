@@ -92,7 +92,7 @@ def check_honest_engine(address: str, upstream: str) -> None:
         pass
     assert proof["state"] == "proved", proof
     (WORK / "p.obk").write_bytes(fetch(f"{url}/proof.obk"))
-    expected = ["--prompt", STORIES[0], "--completion", text, "--temperature", 1, "--seed", 7]
+    expected = ["--prompt", STORIES[0], "--completion", text, "--temperature", 1, "--seed", 7, "--max-tokens", 24]
     assert obelysk("verify", "p.obk", "--tolerance", 1, *expected)["accepted"]
     print("verified", repr(text))
     complete(address, STORIES[1], 100)

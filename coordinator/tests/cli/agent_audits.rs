@@ -55,14 +55,16 @@ fn an_audit_accepts_schemas_whose_doubles_drift_when_they_are_parsed() {
 }
 
 #[test]
-fn a_call_that_a_stop_sequence_cuts_off_gets_a_warning() {
+fn a_call_that_a_stop_sequence_cuts_off_is_marked() {
     let home = scripted_home();
     let server = Server::start(&home, &[]);
     let request = ask("T", json!({ "tools": tools(4), "stop": "}" }));
     let mut saved = exchange(&server, CHAT, &request);
     let reply = parts(&saved["response"]);
-    assert_eq!((&reply[2], &reply[3]), (&json!(null), &json!("stop")));
-    assert!(reply[1].as_str().unwrap().ends_with("{\"euros\": 3"));
+    assert_eq!(
+        (&reply[2], &reply[3]),
+        (&json!("{\"euros\": 3"), &json!("length"))
+    );
     fetch(&home, &server, &saved["response"]);
     save(&home, [&saved]);
     let verdict = operator_audit(&home, &[]).expect(0);
@@ -70,7 +72,7 @@ fn a_call_that_a_stop_sequence_cuts_off_gets_a_warning() {
     let declared = &mut saved["response"]["obelysk"]["ignored"];
     assert_eq!(*declared, json!(["tools.strict"]));
     *declared = json!([]);
-    assert_eq!(warnings(&home, &saved), ["ignored_parameter"]);
+    assert_eq!(warnings(&home, &saved), [""; 0]);
 }
 
 #[test]

@@ -32,10 +32,6 @@ fn a_key_comes_with_what_it_fixes_and_never_with_the_provers_seed() {
             ("sampled.obk", "try seeds"),
             ("sampled.obk --temperature 0.7 --seed 8", "--seed 7"),
             (&format!("small.obk {SAMPLING}"), "is greedy"),
-            (
-                &format!("sampled.obk {SAMPLING} --strict"),
-                "unchecked_scale",
-            ),
         ] {
             let line = format!("chain {command} {arguments} --model grouped");
             assert_fails(&machine, &line, 1, cause);

@@ -404,6 +404,7 @@ fn a_response_verifies_from_earlier_proofs_or_from_a_checkpoint() {
     let mut options = ResponseOptions::default();
     options.continued_proofs = true;
     let verifier = ResponseVerifier::new(Model::open(home.path("model")).unwrap().id())
+        .strict(obelysk_sdk::WarningCode::ALL)
         .files(home.path("model"))
         .server(&server.url())
         .options(options);
@@ -447,7 +448,9 @@ fn a_prover_of_the_sdk_retains_the_states_of_its_last_step() {
     );
     assert!(restored.bytes() == retry.bytes());
 
-    let verifier = Verifier::new(&model).prompt("Help");
+    let verifier = Verifier::new(&model)
+        .allow(obelysk_sdk::WarningCode::ALL)
+        .prompt("Help");
     assert!(matches!(verifier.verify(&second), Err(Error::Rejected(_))));
     let parent = verifier.verify_parent(&first).unwrap();
     let verified = verifier

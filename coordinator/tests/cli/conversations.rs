@@ -28,7 +28,9 @@ const END_TOKEN: u32 = 5;
 
 fn verifier(home: &TestHome) -> ResponseVerifier {
     let folder = home.path("home/models/tiny");
-    ResponseVerifier::new(Model::open(&folder).unwrap().id()).files(folder)
+    ResponseVerifier::new(Model::open(&folder).unwrap().id())
+        .strict(obelysk_sdk::WarningCode::ALL)
+        .files(folder)
 }
 
 fn verify(verifier: &ResponseVerifier, turn: &Value) -> Result<VerifiedResponse, ResponseError> {
@@ -448,10 +450,10 @@ fn tool_results_join_a_conversation_and_rewritten_histories_do_not() {
     let turns = [first, result, rewritten];
     assert_eq!(proofs_of(&home, &server, &turns), [0, 0, 1]);
 
-    // The scale of the logits matters to the sampled turn, but not to the greedy one.
+    // The scale of the logits gives a server no choice in either turn.
     let online = verifier(&home).server(&format!("http://{}/v1", server.address));
     assert_eq!(warnings(&verify(&online, &turns[0]).unwrap()), "");
-    assert!(warnings(&verify(&online, &turns[1]).unwrap()).contains("scale"));
+    assert_eq!(warnings(&verify(&online, &turns[1]).unwrap()), "");
 }
 
 /// The log does not say whether a request's limit or the server ended a reply.

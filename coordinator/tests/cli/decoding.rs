@@ -241,7 +241,9 @@ fn the_library_compares_the_decoding_and_the_masks_of_each_answer() {
     assert!(unmeasured.scores().is_empty());
     assert!(model.prove(&unmeasured).unwrap().bytes() == proof.bytes());
 
-    let verifier = Verifier::new(&model).decoding(decoding.clone());
+    let verifier = Verifier::new(&model)
+        .allow(obelysk_sdk::WarningCode::ALL)
+        .decoding(decoding.clone());
     let constrained = verifier.clone().constraint(letters.clone());
     let warns_of_masks = |verifier: &Verifier<'_>, proof: &[u8]| {
         let verified = verifier.verify(proof).unwrap();

@@ -216,7 +216,7 @@ fn a_response_matches_generate_and_is_proved_afterwards() {
     );
     assert_eq!(
         (&reply["obelysk"]["ignored"], &reply["obelysk"]["sampling"]),
-        (&json!(["temperature"]), &json!("greedy"))
+        (&json!([]), &json!("greedy"))
     );
 
     let id = reply["obelysk"]["proofs"][0]["id"]

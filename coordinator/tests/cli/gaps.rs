@@ -97,7 +97,7 @@ fn a_served_answer_passes_only_with_the_callers_tolerance() {
     run(&home, "verify p.obk --scored").expect(1);
     let accepted = run(&home, &format!("verify p.obk --tolerance {least}")).expect(0);
     for text in [
-        &format!("accepted within tolerance {least}\n"),
+        &format!("accepted within tolerance {least}: "),
         "0 of 1",
         "where the model prefers",
         "steer all later text",
@@ -359,6 +359,7 @@ fn the_library_proves_the_scores_that_it_measured() {
     // One answer of a batch is verified although another exceeds the tolerance.
     let tolerance = batch.scores()[1].least_tolerance().unwrap();
     let second = Verifier::new(&model)
+        .allow(obelysk_sdk::WarningCode::ALL)
         .sequence(1)
         .only_selected_sequence(true);
     let verified = second.clone().tolerance(tolerance).verify(&proof).unwrap();

@@ -159,6 +159,11 @@ fn a_stored_proof_of_a_misread_model_verifies_by_its_published_name() {
     };
     // This needs the download to have `chat_template.json`.
     run_with_hub("prove --chat --prompt Hi --max-tokens 1 --out own.obk");
+    let publisher = TestHome::empty();
+    crate::seeds::copy_private_folder(
+        &home.path("home/cache/hf-org--tiny"),
+        &publisher.path("float"),
+    );
     std::fs::create_dir_all(publisher.path("home/models")).unwrap();
     register_misread(&publisher);
     run(

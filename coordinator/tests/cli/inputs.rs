@@ -5,7 +5,7 @@
 use crate::endpoint::Server;
 use crate::toy::{TestHome, folder_contents};
 use crate::verdicts::shared_decoder_home;
-use obelysk_model::tiny::{self, BOS, EOS, Family, Options};
+use obelysk_model::tiny::{self, BOS, Family, Options};
 use serde_json::{Value, json};
 
 fn write_checkpoint(sandbox: &TestHome) {
@@ -40,12 +40,12 @@ fn the_special_tokens_map_is_registered_and_covered_by_the_model_id() {
         "source/tokenizer_config.json",
         json!({ "chat_template": template }).to_string().as_bytes(),
     );
-    // "ab" is token 263. As a special token with `lstrip`, it absorbs the preceding space.
+    // "<" is token 66, and "ab" 263. As a special token with `lstrip`, it absorbs the preceding space.
     let map = json!({ "bos_token": "<s>", "pad_token": { "content": "ab", "lstrip": true }, "eos_token": "</s>" });
     sandbox.write("source/special_tokens_map.json", map.to_string().as_bytes());
     let published = folder_contents(&sandbox.path("source"));
-    let expected = json!([BOS, EOS, 263]);
-    let chat = ["--chat", "--prompt", "</s> ", "--json"];
+    let expected = json!([BOS, 66, 263]);
+    let chat = ["--chat", "--prompt", "< ", "--json"];
     for weights in ["int16", "int8"] {
         sandbox
             .run(&[

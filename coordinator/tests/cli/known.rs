@@ -57,7 +57,14 @@ fn every_known_id_is_that_of_its_shipped_registration() {
 #[test]
 fn a_preset_verifies_with_its_texts_and_without_being_registered() {
     let home = new_machine();
-    let honest = ["pocket", "--prompt", "In the", "--completion", " four"];
+    let honest = [
+        "pocket",
+        "--prompt",
+        "In the",
+        "--completion",
+        " four",
+        "--max-tokens=1",
+    ];
     assert_eq!(
         verify(&home, &honest).expect(0).json()["warnings"],
         json!([])

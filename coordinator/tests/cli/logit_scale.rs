@@ -57,7 +57,7 @@ fn a_registrars_scale_passes_a_tolerance_only_with_a_warning() {
     prove("honest --max-tokens 1");
     assert!(!warns(verify("honest --tolerance 0.25")));
     prove("honest --max-tokens 1 --temperature 1 --seed 5");
-    assert!(warns(verify("honest --temperature 1 --seed 5")));
+    assert!(!warns(verify("honest --temperature 1 --seed 5")));
     prove("honest --max-tokens 1 --logprobs 1");
     for (source, is_unchecked) in [("", true), (" --source published", false), ("", false)] {
         run(&home, &format!("model check honest{source}")).expect(0);

@@ -227,8 +227,15 @@ fn every_route_gives_receipts_that_pass_an_audit_and_fit_no_other_response() {
         saved.push(exchange(&server, "/v1/embeddings", &request));
     }
     save(&home, &saved);
-    // Only `min_p` gives a warning.
-    assert_fails_strictly(&home, "waived_parameter");
+    home.run(&[
+        "log",
+        "receipts",
+        FILE,
+        "--log-key",
+        &log_key(&home),
+        "--strict",
+    ])
+    .expect(0);
     let verdict = operator_audit(&home, &models).expect(0).json();
     assert_eq!(verdict["receipts"], verdict["size"]);
     assert_eq!(verdict["seeds_confirmed"], 12);
@@ -330,12 +337,12 @@ fn a_server_that_sends_one_answer_and_logs_another_is_caught_from_one_receipt() 
     save(&home, [&honest, &honest]);
     let key = log_key(&home);
     let strict = ["log", "receipts", FILE, "--log-key", &key, "--strict"];
-    assert_fails(home.run(&strict), "(repeated_receipt)");
+    assert_fails(home.run(&strict), "--allow repeated_receipt");
     home.run(&[&strict[..], &["--allow", "repeated_receipt"]].concat())
         .expect(0);
     let strict = ["--receipts", FILE, "--sample", "1", "--strict"];
     assert_fails(auditor_check(&home, &strict), "repeated_receipt");
-    let allow = "--allow=repeated_receipt,early_cutoff,unchecked_weights,unchecked_scale";
+    let allow = "--allow=repeated_receipt,early_cutoff,unchecked_weights,operator_sample";
     auditor_check(&home, &[&strict[..], &[allow]].concat()).expect(0);
     assert_fails(
         auditor_check(&home, &["--sample", "1"]),

@@ -93,6 +93,7 @@ fn the_sdk_a_cluster_and_the_command_give_the_same_proof_and_verdicts() {
         )
     };
     let verified = Verifier::new(&model)
+        .allow(obelysk_sdk::WarningCode::ALL)
         .completion(answer.completion())
         .verify(&proof)
         .unwrap();
@@ -101,7 +102,11 @@ fn the_sdk_a_cluster_and_the_command_give_the_same_proof_and_verdicts() {
         .json();
     assert_eq!(verdict["warnings"], json!(verified.warnings()));
     assert_eq!(verdict["texts"], json!(verified.texts()));
-    let Err(Error::Rejected(reason)) = Verifier::new(&model).prompt("Ho").verify(&proof) else {
+    let Err(Error::Rejected(reason)) = Verifier::new(&model)
+        .allow(obelysk_sdk::WarningCode::ALL)
+        .prompt("Ho")
+        .verify(&proof)
+    else {
         panic!("the prompt differs");
     };
     assert_eq!(
@@ -157,7 +162,10 @@ fn a_program_without_the_model_fetches_its_registration_and_proves_on_a_cluster(
         .prove(&model, &answers, &ProveOptions::default())
         .unwrap();
     assert_eq!(proof.nodes(), 1);
-    let verifier = Verifier::new(&model).sequence(1).prompt("Ho");
+    let verifier = Verifier::new(&model)
+        .allow(obelysk_sdk::WarningCode::ALL)
+        .sequence(1)
+        .prompt("Ho");
     let verified = verifier.verify(&proof).unwrap();
     assert_eq!(json!(verified.texts()), json!(answers.texts()));
     let lengths: Vec<_> = verified.texts().iter().map(|text| text.tokens[1]).collect();

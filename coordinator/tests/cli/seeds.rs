@@ -272,11 +272,9 @@ fn a_client_cannot_choose_the_noise_of_a_hidden_model() {
     drop(server);
 
     let server = start(&["--hidden-sampling", "greedy"]);
-    let answer = send_chat(&server, json!({ "seed": 7 }));
-    assert_eq!(
-        (&answer["sampling"], &answer["ignored"]),
-        (&json!("greedy"), &json!(["seed", "temperature"]))
-    );
+    let request = json!({ "model": "tiny", "prompt": "Hi", "temperature": 1 });
+    let refusal = server.post("/v1/completions", &[], &request).json();
+    assert_eq!(refusal["error"]["param"], "temperature");
     assert!(model_info(&server)["seed_key"].is_null());
 }
 

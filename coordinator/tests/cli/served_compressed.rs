@@ -64,6 +64,7 @@ fn ask(address: &str, request: &Value) -> Value {
 fn buy(address: &str, saved: &Value) -> Result<VerifiedResponse, ResponseError> {
     let list = key_list();
     ResponseVerifier::new(list.model_id())
+        .strict(obelysk_sdk::WarningCode::ALL)
         .server(&format!("http://{address}/v1"))
         .compressed(true)
         .key(list.model_key())

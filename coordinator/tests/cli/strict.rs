@@ -2,9 +2,11 @@
 
 use crate::endpoint::Server;
 use crate::receipts::{CHAT, exchange, with};
+use crate::receipts::{auditor_check, save};
 use crate::seeds::{copy_private_folder, golden_path};
 use crate::toy::{RunOutput, TestHome};
 use crate::upstream::{decoder_home, fetch_proof};
+use obelysk_sdk::{Error, Prompt, Rejection, Verifier};
 use serde_json::{Value, json};
 
 fn golden(name: &str) -> String {
@@ -148,11 +150,11 @@ fn a_waived_parameter_changes_the_first_line_and_fails_strict_verification() {
         refused["reason"]
             .as_str()
             .unwrap()
-            .contains("(waived_parameter)")
+            .contains("--allow waived_parameter")
     );
     run(&[&strict[..], &["--allow", "waived_parameter"]].concat()).expect(0);
     run(&["--strict", "--allow", "waived"]).expect(2);
-    run(&["--allow", "waived_parameter"]).expect(2);
+    run(&["--allow", "waived_parameter"]).expect(1);
 }
 
 #[test]
@@ -173,7 +175,7 @@ fn strict_verification_of_a_proof_covers_the_warnings_about_texts() {
     let strict = [
         &completion,
         "--strict",
-        "--allow=server_seed,unchecked_scale,unchecked_weights",
+        "--allow=early_cutoff,unchecked_weights",
     ];
     let refused = run(&strict).expect(1).json();
     assert_eq!(refused["warning_codes"][0], "uncompared_prompt");
@@ -210,13 +212,15 @@ fn a_dated_answer_verifies_strictly_with_its_time_and_receipt_except_at_midnight
         ];
         home.run(&[&["verify", "p.obk", "--model", "dated"], &files[..], args].concat())
     };
-    assert!(
-        run(&response, &[])
-            .expect(1)
-            .stdout
-            .contains("(server_time)")
-    );
-    let midnight = response["created"].as_u64().unwrap() / DAY_S * DAY_S;
+    let created = response["created"].as_u64().unwrap();
+    let midnight = created / DAY_S * DAY_S;
+    // The verifier's clock vouches only for a recent response.
+    let other_time = midnight + (created + DAY_S / 2) % DAY_S;
+    let stale = run(&with(&response, json!({ "created": other_time })), &[]).expect(1);
+    assert!(stale.stdout.contains("--allow server_time"));
+    if (600..DAY_S - 600).contains(&(created % DAY_S)) {
+        run(&response, &[]).expect(0);
+    }
     for (second, code) in [(299, 1), (300, 0), (DAY_S - 301, 0), (DAY_S - 300, 1)] {
         let time = midnight + second;
         let moved = with(&response, json!({ "created": time }));
@@ -229,4 +233,86 @@ fn a_dated_answer_verifies_strictly_with_its_time_and_receipt_except_at_midnight
     let mut zeroed = response;
     zeroed["obelysk"]["receipt"]["signature"] = json!("0".repeat(128));
     run(&zeroed, &with_key).expect(1);
+}
+
+#[test]
+fn the_beginning_of_an_answer_passes_only_with_the_callers_limit() {
+    let home = crate::agents::scripted_home();
+    let run = |line: &str| home.run(&line.split(' ').collect::<Vec<_>>());
+    let question = "--model tiny --chat --prompt G";
+    let verify = |options: &str| run(&format!("verify p.obk --strict {question} {options}"));
+    run(&format!("prove {question} --out p.obk")).expect(0);
+    verify("--completion Hello").expect(0);
+    verify("--max-tokens 50").expect(0);
+
+    run(&format!("prove {question} --max-tokens 1 --out p.obk")).expect(0);
+    let stated = verify("--json").expect(0).json();
+    let completion = stated["texts"][0]["completion"].as_str().unwrap();
+    let rejected = verify(&format!("--completion {completion}")).expect(1);
+    assert!(
+        rejected.stdout.contains("--max-tokens 1"),
+        "{}",
+        rejected.stdout
+    );
+    verify(&format!("--completion {completion} --max-tokens 1")).expect(0);
+    verify("--max-tokens 2").expect(1);
+    let shown = verify("--sequence 0").expect(0).stdout;
+    assert!(
+        shown.starts_with("accepted: the beginning of an answer\n"),
+        "{shown}"
+    );
+
+    let model = obelysk_sdk::Home::at(home.path("home"))
+        .unwrap()
+        .open("tiny")
+        .unwrap();
+    let verifier = Verifier::new(&model)
+        .prompt(Prompt::chat(None, "G"))
+        .completion(completion);
+    let outcome = verifier.verify(home.read("p.obk"));
+    assert!(matches!(
+        outcome,
+        Err(Error::Rejected(Rejection::Warnings(_)))
+    ));
+    verifier.max_tokens(1).verify(home.read("p.obk")).unwrap();
+
+    run(&format!(
+        "prove {question} --max-tokens 9 --ignore-eos --out p.obk"
+    ))
+    .expect(0);
+    assert!(verify("--max-tokens 9").expect(1).stdout.contains("go on"));
+}
+
+#[test]
+fn an_audit_passes_by_default_only_with_the_auditors_randomness() {
+    let home = crate::agents::scripted_home();
+    let server = Server::start(&home, &["--prove", "none"]);
+    let harmless = json!({ "max_tokens": 1, "top_p": 0.5, "mood": "calm" });
+    save(
+        &home,
+        [&exchange(&server, CHAT, &crate::agents::ask("G", harmless))],
+    );
+    let randomness = "00".repeat(16);
+    let receipts = ["--receipts", "receipts.jsonl"];
+    let line = [
+        "audit",
+        "home/serve",
+        "--model",
+        "tiny",
+        "--prove",
+        "--randomness",
+        &randomness,
+    ];
+    home.run(&[&line[..], &receipts].concat()).expect(0);
+    let check =
+        |args: &[&str]| auditor_check(&home, &[&["--strict"], &receipts[..], args].concat());
+    assert!(
+        check(&[])
+            .expect(1)
+            .stdout
+            .contains("--allow operator_sample")
+    );
+    let report: Value = serde_json::from_slice(&home.read("audit/report.json")).unwrap();
+    let root = format!("{}:{}", report["size"], report["root"].as_str().unwrap());
+    check(&["--root", &root, "--randomness", &randomness]).expect(0);
 }

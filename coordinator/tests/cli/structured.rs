@@ -7,7 +7,7 @@ use crate::receipts::{
     with,
 };
 use crate::seeds::{copy_private_folder, golden_path};
-use crate::toy::{RunOutput, TestHome, allow_all};
+use crate::toy::{RunOutput, TestHome};
 use crate::upstream::{InexactEngine, audit, decoder_home};
 use obelysk_endpoint::audit::{self as audits, AnswerError, Finding, Report};
 use obelysk_endpoint::log;
@@ -36,12 +36,7 @@ pub fn verify(home: &TestHome, request: &Value, response: &Value) -> RunOutput {
     home.write("response.json", response.to_string().as_bytes());
     let line =
         "verify p.obk --model tiny --json --prompt-from request.json --response response.json";
-    home.run(
-        &line
-            .split(' ')
-            .chain([allow_all().as_str()])
-            .collect::<Vec<_>>(),
-    )
+    home.run(&line.split(' ').collect::<Vec<_>>())
 }
 
 /// Downloads the proof that current verifiers ask for into `p.obk`.
@@ -129,7 +124,7 @@ fn a_stored_constrained_answer_and_its_log_stay_valid() {
 fn an_audit_needs_a_receipt_for_each_schema() {
     let home = decoder_home();
     let server = Server::start(&home, &["--prove", "none"]);
-    let sampled = json!({ "temperature": 1, "seed": 5, "top_p": 0.5, "stream": true });
+    let sampled = json!({ "temperature": 1, "seed": 5, "stream": true });
     let responses = json!({ "model": "tiny", "input": "Hi", "max_output_tokens": 2, "temperature": 0, "text": { "format": { "type": "json_object" } } });
     let saved = [
         exchange(&server, CHAT, &with(&request(), sampled)),

@@ -137,6 +137,5 @@ fn top_k_and_top_p_are_obeyed_proved_and_audited() {
     audit_with(&request).expect(1);
     request["top_k"] = json!(1000);
     request["prove"] = json!(false);
-    let unlimited = server.post(COMPLETIONS, &[], &request).json();
-    assert_eq!(unlimited["obelysk"]["ignored"], json!(["top_k", "top_p"]));
+    assert_eq!(server.post(COMPLETIONS, &[], &request).status, 400);
 }

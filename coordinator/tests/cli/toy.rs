@@ -59,13 +59,30 @@ impl From<Output> for RunOutput {
     }
 }
 
-/// Returns the option with which a verdict lists its warnings instead of failing on them.
-pub fn allow_all() -> String {
+/// The commands that judge warnings.
+const VERIFYING_COMMANDS: [&[&str]; 6] = [
+    &["verify"],
+    &["audit", "check"],
+    &["log", "receipts"],
+    &["chain", "key"],
+    &["chain", "template"],
+    &["chain", "wait"],
+];
+
+/// Returns the option with which a verdict lists its warnings instead of failing on them, unless the
+/// arguments choose a policy. Most toy models are unchecked or lack a tokenizer, and would otherwise be
+/// rejected. A test of the default policy passes `--strict`, which changes nothing in the program.
+fn allow_all(args: &[&str]) -> Option<String> {
+    let words = &args[args.iter().take_while(|it| it.starts_with('-')).count()..];
+    let verifies = VERIFYING_COMMANDS.iter().any(|it| words.starts_with(it));
+    let has_policy = args
+        .iter()
+        .any(|it| *it == "--strict" || it.starts_with("--allow=") || *it == "--allow");
     let codes: Vec<_> = obelysk_sdk::WarningCode::ALL
         .iter()
         .map(|code| code.as_str())
         .collect();
-    format!("--allow={}", codes.join(","))
+    (verifies && !has_policy).then(|| format!("--allow={}", codes.join(",")))
 }
 
 impl TestHome {
@@ -181,6 +198,7 @@ impl TestHome {
             .arg("--home")
             .arg(self.path("home"))
             .args(args)
+            .args(allow_all(args))
             .stdin(Stdio::null());
         let has_any = |words: [&str; 2]| words.iter().any(|word| args.contains(word));
         if has_any(["serve", "join"]) && !has_any(["--device", "--gpu-only"]) {

@@ -127,9 +127,10 @@ fn an_upstreams_answer_is_proved_after_a_restart_and_needs_a_tolerance() {
     upstream.set_error(300);
     let mut sampled = request("Once", 12);
     sampled["temperature"] = json!(0.7);
-    let reply = server.post(COMPLETIONS, &[], &sampled).json();
+    let refusal = server.post(COMPLETIONS, &[], &sampled).json();
+    assert_eq!(refusal["error"]["param"], "temperature");
+    let reply = server.post(COMPLETIONS, &[], &request("Once", 12)).json();
     assert_eq!(reply["obelysk"]["upstream"], "vllm");
-    assert_eq!(reply["obelysk"]["ignored"], json!(["temperature"]));
     let bearer = format!("Bearer {KEY}");
     let last_request = upstream.engine.requests().pop().unwrap();
     assert_eq!(last_request.header("authorization"), Some(&bearer[..]));

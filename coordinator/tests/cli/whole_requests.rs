@@ -146,19 +146,21 @@ fn logged_answers_of_earlier_levels_and_dialects_are_proved_verified_and_audited
 }
 
 #[test]
-#[ignore = "tool: writes tests/golden/levels-1, with a binary before 0.3.0 in OBELYSK_TEST_PROGRAM"]
+#[ignore = "writes tests/golden/levels-1, with a binary before 0.3.0 in OBELYSK_TEST_PROGRAM"]
 fn write_earlier_levels() {
     let home = home();
     let serve = |level: &str, defaults: &str| {
         let line =
-            format!("serve --json --port 0 --model tiny --prove none --oldest-verifier {level}");
+            format!("serve --json --port 0 --model tiny --batch-wait 1h --oldest-verifier {level}");
         let mut command = home.command(&line.split(' ').collect::<Vec<_>>());
         Server::spawn(command.env("OBELYSK_DEFAULTS", defaults))
     };
     let post = |server: &Server, letter, fields| exchange(server, CHAT, &ask(letter, fields));
     let server = serve("0.2.1", "0.2.2");
+    let mut messages = awkward_messages();
+    messages[2]["content"] = json!("");
     let mut saved = vec![
-        post(&server, "", json!({ "messages": awkward_messages() })),
+        post(&server, "", json!({ "messages": messages })),
         post(
             &server,
             "G",

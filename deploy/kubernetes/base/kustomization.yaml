@@ -38,4 +38,4 @@ patches:
     patch: |-
       - op: replace
         path: /metadata/name
-        value: obelysk-register-b1b841f7
+        value: obelysk-register-dcc28e8e

@@ -17,6 +17,7 @@ mod exchange;
 mod json;
 #[cfg(feature = "proofs")]
 mod options;
+mod policy;
 #[cfg(feature = "proofs")]
 mod proofs;
 #[cfg(feature = "proofs")]

@@ -4,7 +4,8 @@
 //! The options have the same meaning and limits as the flags of `obelysk verify`.
 
 use crate::known::{ExpectedModel, UnknownModel};
-use crate::warnings::{PolicyError, WarningCode, WarningPolicy};
+use crate::policy::proof_policy;
+use crate::warnings::{PolicyError, WarningPolicy};
 use obelysk_gates::compressed::{InvalidKey, KeyList, VerificationKey};
 use obelysk_protocol::circuit::decoding::{Decoding, DecodingError, DecodingOption};
 use obelysk_protocol::verifier::verdict::temperature_parts;
@@ -140,17 +141,6 @@ pub(crate) fn parse(text: &str) -> Result<Options, OptionError> {
         key_list,
         policy: proof_policy(strict, &allow, accepts_sampled, accepts_hidden)?,
     })
-}
-
-/// Returns the warnings that the options `strict`, `allow`, `drawn` and `hidden` allow.
-pub(crate) fn proof_policy(
-    strict: bool,
-    allow: &[impl AsRef<str>],
-    accepts_sampled: bool,
-    accepts_hidden: bool,
-) -> Result<WarningPolicy, PolicyError> {
-    let policy = WarningPolicy::parse(strict, allow)?.for_proof(accepts_sampled);
-    Ok(policy.allowing(WarningCode::HIDDEN_PROMPT, accepts_hidden))
 }
 
 /// Parses `ID:BIAS`.

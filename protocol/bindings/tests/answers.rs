@@ -5,7 +5,7 @@ use obelysk_protocol::verifier::aggregate::verify_registered;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_verify::{
     obelysk_allocate, obelysk_cache_free, obelysk_cache_new, obelysk_free, obelysk_inspect,
-    obelysk_model, obelysk_verify, obelysk_verify_with_cache,
+    obelysk_model, obelysk_verify, obelysk_verify_with_cache, verify_with_options,
 };
 
 /// Copies a response into a string and frees it.
@@ -93,7 +93,9 @@ fn ffi_verdicts_match_the_verifier() {
         let model = Registered::read(registration).expect("a registration");
         let accepted = verify_registered(&model, proof).expect("accepted");
         let digest = hex::encode(accepted.digest);
-        let response = verify_via_ffi(registration, proof);
+        let refused = verify_via_ffi(registration, proof);
+        assert!(refused.starts_with("{\"reason\":"), "{refused}");
+        let response = verify_with_options(registration, proof, "allow=unchecked_weights");
         assert!(
             response.contains(&format!("\"ids\":{:?}", accepted.ids).replace(' ', "")),
             "{response}"

@@ -52,7 +52,8 @@ class Handler(BaseHTTPRequestHandler):
             case "away":
                 head = "503 Service Unavailable"
             case "cut":
-                head += f"\r\nContent-Length: {len(body) + 1}"
+                head += f"\r\nContent-Length: {len(body)}"
+                body = body[:-1]
             case "huge":
                 head += f"\r\nContent-Length: {1 << 40}"
             case "gzip" | "expanding":

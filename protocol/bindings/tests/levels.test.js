@@ -1,7 +1,7 @@
-// Tests that each release's own packages verify what `serve --oldest-verifier` answers at its level, and that the present
-// package verifies all levels. The released packages come from git's history.
+// Tests that the packages of the last release, and the present ones, verify what `serve` answers. The released packages come
+// from git's history.
 //
-// OBELYSK names the binary, and OBELYSK_ROOT the repository. OBELYSK_LONG=1 adds the released Python packages.
+// OBELYSK names the binary, and OBELYSK_ROOT the repository. OBELYSK_LONG=1 adds the released Python package.
 
 import assert from "node:assert/strict";
 import { execFileSync, spawn, spawnSync } from "node:child_process";
@@ -15,10 +15,9 @@ import { pathToFileURL } from "node:url";
 import { Recorder, verifyReceipt, verifyResponse } from "@obelysk/verify";
 
 const { OBELYSK: program, OBELYSK_ROOT: root, OBELYSK_LONG: isLong, CI_SKIPS: skipsFile } = process.env;
-const RELEASES = { "0.2.0": "c9cbc35e", "0.2.1": "d9c75eaa" };
-const NEWEST = "0.2.2";
-/** Released verifiers accept no more masked tokens in an answer. */
-const RELEASED_MASKS = 1024;
+/** The commit of release 0.2.2. */
+const RELEASE = "23ed229c";
+/** More masked tokens than earlier releases accept in an answer. */
 const LONG_ANSWER = 1040;
 
 const object = (properties, others) => ({ type: "object", properties, ...others });
@@ -84,47 +83,39 @@ function extract(commit, path) {
   return folder;
 }
 
-/** Returns the `verifyResponse` of a release's Python package. That of 0.2.0 compiles its own library. */
+/** Returns the `verifyResponse` of a release's Python package. */
 function installPython(commit) {
   const folder = extract(commit, ".");
   const python = join(folder, "venv/bin/python");
   execFileSync("python3", ["-m", "venv", join(folder, "venv")]);
   const pins = ["--constraint", join(root, "protocol/bindings/tests/requirements.txt")];
-  const env = { ...process.env, CARGO_TARGET_DIR: join(root, "target", `released-${commit}`) };
-  execFileSync(python, ["-m", "pip", "install", "--quiet", "--retries", "5", ...pins, join(folder, "protocol/bindings/python")], { env });
+  execFileSync(python, ["-m", "pip", "install", "--quiet", "--retries", "5", ...pins, join(folder, "protocol/bindings/python")]);
   const script = `import dataclasses, json, obelysk, sys
 request, response, model_id, server = json.load(sys.stdin)
-print(json.dumps(dataclasses.asdict(obelysk.verify_response(request, response, model_id, server=server, weights_checked=True))))`;
+print(json.dumps(dataclasses.asdict(obelysk.verify_response(request, response, model_id, server=server, weights_checked=True, strict=True))))`;
   return (request, response, id, { server }) =>
     JSON.parse(execFileSync(python, ["-I", "-c", script], { input: JSON.stringify([request, response, id, server]) }));
 }
 
-/** Checks that the answers are those that a level's release gave. */
-function checkAnswers(level, responses) {
+function checkAnswers(responses) {
   const message = (name) => responses[name].choices[0].message;
   assert.deepEqual([message("plain").content, message("sampled").content], ["Ok.", "Ok."]);
   assert.deepEqual(JSON.parse(message("strictTool").tool_calls[0].function.arguments), { euros: 5 });
-  assert.deepEqual(responses.strictTool.obelysk.ignored, level === NEWEST ? [] : ["tools.strict"]);
-  // The first grammar allows neither another order of the optional keys nor an extra key.
-  const contact = message("openSchema").content;
-  assert.equal(contact === '{"name": "Al", "phone": "1", "email": "a", "age": 3}', level !== "0.2.0", contact);
-  assert.equal(responses.longJson.usage.completion_tokens, level === NEWEST ? LONG_ANSWER : RELEASED_MASKS);
+  assert.deepEqual(responses.strictTool.obelysk.ignored, []);
+  assert.equal(message("openSchema").content, '{"name": "Al", "phone": "1", "email": "a", "age": 3}');
+  assert.equal(responses.longJson.usage.completion_tokens, LONG_ANSWER);
 }
 
-/** Checks that a package accepts every response, and warns only of the limits that the level's release had. */
-async function checkVerdicts(verify, level, responses, server) {
-  const limits = level === NEWEST ? {} : { strictTool: /did not obey the request's `tools.strict`/, longJson: /cut/ };
-  // Verifiers since 0.2.1 say so if the first grammar may have changed an answer.
-  if (level === "0.2.0") limits.openSchema = /follows grammar 1/;
+/** Checks that a package accepts every response without a warning. */
+async function checkVerdicts(verify, responses, server) {
   const check = async ([name, request]) => {
-    const { choices, warnings } = await verify(request, responses[name], modelId, { server, weightsChecked: true });
-    assert.equal(choices[0].constrained, "response_format" in request || (name === "strictTool" && level === NEWEST), name);
-    assert.deepEqual(warnings.filter((warning) => !limits[name]?.test(warning)), [], name);
+    const { choices } = await verify(request, responses[name], modelId, { server, weightsChecked: true, strict: true });
+    assert.equal(choices[0].constrained, "response_format" in request || name === "strictTool", name);
   };
   await Promise.all(Object.entries(REQUESTS).map(check));
 }
 
-/** Checks that a recorder raises the level, and supplies the seed, on each API. */
+/** Checks that a recorder asks for the level, and supplies the seed, on each API. */
 async function checkRecorder(server) {
   const recorder = new Recorder(modelId, { weightsChecked: true });
   const [{ content: input }] = STRICT_TOOL.messages;
@@ -143,27 +134,22 @@ async function checkRecorder(server) {
   assert.deepEqual(sent.map((request) => request.seed), choices.map((choice) => choice.seed));
 }
 
-for (const level of [...Object.keys(RELEASES), NEWEST]) {
-  test(`level ${level}`, async (context) => {
-    const server = await serve(context, "--oldest-verifier", level);
-    const responses = {};
-    for (const [name, request] of Object.entries(REQUESTS)) responses[name] = await post(fetch, `${server}/chat/completions`, request);
-    await context.test("the answers", () => checkAnswers(level, responses));
-    const commit = RELEASES[level];
-    const skip = commit && reasonToSkip(commit);
-    if (commit) {
-      await context.test("the released npm package", { skip }, async () => {
-        const released = await import(pathToFileURL(join(extract(commit, "protocol/bindings/npm"), "protocol/bindings/npm/node.js")));
-        await checkVerdicts(released.verifyResponse, level, responses, server);
-      });
-    }
-    if (commit && isLong) await context.test("the released Python package", { skip }, () => checkVerdicts(installPython(commit), level, responses, server));
-    await context.test("the present package", () => checkVerdicts(verifyResponse, level, responses, server));
-    await context.test("a recorder", () => checkRecorder(server));
+test("default answers", async (context) => {
+  const server = await serve(context);
+  const responses = {};
+  for (const [name, request] of Object.entries(REQUESTS)) responses[name] = await post(fetch, `${server}/chat/completions`, request);
+  await context.test("the answers", () => checkAnswers(responses));
+  const skip = reasonToSkip(RELEASE);
+  await context.test("the released npm package", { skip }, async () => {
+    const released = await import(pathToFileURL(join(extract(RELEASE, "protocol/bindings/npm"), "protocol/bindings/npm/node.js")));
+    await checkVerdicts(released.verifyResponse, responses, server);
   });
-}
+  if (isLong) await context.test("the released Python package", { skip }, () => checkVerdicts(installPython(RELEASE), responses, server));
+  await context.test("the present package", () => checkVerdicts(verifyResponse, responses, server));
+  await context.test("a recorder", () => checkRecorder(server));
+});
 
-test("default sampling gets a recorder's seed, and a warning unless the caller expects it", async (context) => {
+test("default sampling gets a recorder's seed, and is rejected unless the caller expects it", async (context) => {
   const server = await serve(context, "--default-sampling", "temperature=0.6,top_p=0.95");
   const defaultSampling = { temperature: 0.6, topP: 0.95 };
   const recorder = new Recorder(modelId, { weightsChecked: true, defaultSampling });
@@ -171,10 +157,10 @@ test("default sampling gets a recorder's seed, and a warning unless the caller e
   assert.deepEqual((await recorder.verify()).map(({ choices }) => choices[0].seed !== null), [true, false]);
   const [{ request, response }] = recorder.exchanges;
   for (const expected of [{}, { defaultSampling: { temperature: 0.6 } }]) {
-    const { warningCodes } = await verifyResponse(request, response, modelId, { server, weightsChecked: true, ...expected });
-    assert.deepEqual(warningCodes, ["default_sampling"]);
+    const verdict = verifyResponse(request, response, modelId, { server, weightsChecked: true, ...expected });
+    await assert.rejects(verdict, { name: "Rejected", warningCodes: ["default_sampling"] });
   }
   const { obelysk: offer } = await (await fetch(`${server}/models/scripted`)).json();
-  await verifyReceipt(request, response, offer.log_key, { strict: true, defaultSampling: { temperature: 0.6, top_p: 0.95 } });
+  await verifyReceipt(request, response, offer.log_key, { defaultSampling: { temperature: 0.6, top_p: 0.95 } });
   await assert.rejects(verifyResponse(request, response, modelId, { server, defaultSampling: undefined }), { name: "Error" });
 });

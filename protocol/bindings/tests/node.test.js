@@ -18,7 +18,7 @@ for (const { name, registration, proof, options: { weights_checked: weightsCheck
     const verifier = await verifierFor(registration);
     const hidden = verdict.ids?.includes(-1);
     if (hidden) assert.throws(() => verifier.verify(readFileSync(proof), options), /hides a prompt/);
-    const verify = () => verifier.verify(readFileSync(proof), { ...options, hidden, weightsChecked });
+    const verify = () => verifier.verify(readFileSync(proof), { ...options, hidden, weightsChecked, strict: false });
     if (verdict.reason !== undefined) {
       const outdated = "the verdict differs from the CLI's: rebuild the module with protocol/bindings/build module";
       assert.throws(verify, (error) => {
@@ -36,9 +36,11 @@ for (const { name, registration, proof, options: { weights_checked: weightsCheck
     assert.equal(verifier.modelId === id, !name.startsWith("older proof"));
     assert.equal(output.length > 0, expected.sequences.length === 0);
     assert.deepEqual(rest, { ...expected, warningCodes });
-    const verifyStrictly = (allow) => verifier.verify(readFileSync(proof), { ...options, hidden, weightsChecked, strict: true, allow });
-    if (warningCodes.length > 0) assert.throws(() => verifyStrictly(warningCodes.slice(1)), { name: "Rejected", warningCodes: [warningCodes[0]] });
-    verifyStrictly(warningCodes);
+    const verifyStrictly = (allow) => verifier.verify(readFileSync(proof), { ...options, hidden, weightsChecked, allow });
+    // These two options allow their own codes.
+    const risks = warningCodes.filter((code) => !{ hidden_prompt: hidden, server_seed: options.drawn }[code]);
+    if (risks.length > 0) assert.throws(() => verifyStrictly(risks.slice(1)), { name: "Rejected", warningCodes: [risks[0]] });
+    verifyStrictly(risks);
     assert.deepEqual(verifier.inspect(readFileSync(proof)).ids, rest.ids);
   });
 }
@@ -90,8 +92,8 @@ test("input too large for memory is an error, and the verifier recovers", async 
   const { registration, proof, verdict } = table.find(({ verdict }) => verdict.reason === undefined && !verdict.sampling.some(Boolean) && !verdict.ids.includes(-1));
   const verifier = await createVerifier(readFileSync(registration));
   // The failure also discards the cache that these calls create.
-  for (let call = 0; call < 3; call++) assert.equal(verifier.verify(readFileSync(proof)).digest, verdict.digest);
+  for (let call = 0; call < 3; call++) assert.equal(verifier.verify(readFileSync(proof), { strict: false }).digest, verdict.digest);
   assert.throws(() => verifier.verify(new ArrayBuffer(2 ** 31)), /no memory for 2147483648 bytes/);
   assert.throws(() => verifier.verify("p.obk"), TypeError);
-  assert.equal(verifier.verify(readFileSync(proof)).digest, verdict.digest);
+  assert.equal(verifier.verify(readFileSync(proof), { strict: false }).digest, verdict.digest);
 });

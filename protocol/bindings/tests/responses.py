@@ -27,6 +27,8 @@ CHAT = {"messages": [USER]}
 TOOLS = CHAT | {"tools": [{"type": "function", "function": FUNCTION}]}
 RESPONSES = {"input": "Hi", "tools": [{"type": "function", **FUNCTION}]}
 SAMPLED = {"temperature": 1.5, "max_tokens": 14}
+WARNINGS = ["server_seed", "server_time", "early_cutoff", "waived_parameter", "ignored_parameter"]
+"""The codes that the cases can give. The CLI has no option that allows all."""
 Json = dict[str, Any]
 
 
@@ -149,7 +151,7 @@ def changed_requests(honest: dict[str, Case]) -> Iterator[Case]:
         ("nonce", {"seed_nonce": "fedcba9876543210"}, 1, "signature is not valid"),
         ("nonce", {"n": 1}, 1, "choices is"),
         ("cut", {"max_tokens": 6}, 0, "chose where to cut"),
-        ("plain", {"min_p": 0.1}, 0, "did not obey the request's `min_p`"),
+        ("plain", {"bad_words": ["a"]}, 0, "did not obey the request's `bad_words`"),
         ("plain", {"temperature": 1}, 1, "temperature, seed"),
         ("nonce", {"top_k": 2}, 1, "temperature, seed"),
         ("responses", {"temperature": 3}, 2, "temperature"),
@@ -218,11 +220,11 @@ def changed_responses(honest: dict[str, Case]) -> Iterator[Case]:
 
 
 def strict_cases(honest: dict[str, Case], log_key: str) -> Iterator[Case]:
-    """Yield responses under the options `strict`, `allow` and `log_key`."""
+    """Yield responses under the defaults, and the options `allow` and `log_key`."""
     plain, unseeded = honest["plain"], honest["unseeded"]
-    yield replace(plain, name="strict and signed", options={"strict": True, "log_key": log_key})
-    yield replace(unseeded, name="strict with a warning", options={"strict": True}, code=1, says="server_seed")
-    yield replace(unseeded, name="strict with an allowed warning", options={"strict": True, "allow": ["server_seed"]})
+    yield replace(plain, name="strict and signed", options={"log_key": log_key})
+    yield replace(unseeded, name="strict with a warning", code=1, says="server_seed")
+    yield replace(unseeded, name="strict with an allowed warning", options={"allow": ["server_seed"]})
     unsigned = plain.response | {"obelysk": plain.response["obelysk"] | {"receipt": None}}
     yield replace(plain, name="no receipt", response=unsigned, options={"log_key": log_key}, code=1, says="receipt")
 
@@ -245,7 +247,10 @@ def row(program: list[str], folder: Path, case: Case) -> Json:
     response.write_text(case.response if isinstance(case.response, str) else json.dumps(case.response))
     command = [*program, "verify", case.proofs[0], "--model=scripted", f"--prompt-from={request}", f"--response={response}"]
     command += [f"--extra-proof={proof}" for proof in case.proofs[1:]]
-    for name, value in case.options.items():
+    options = dict(case.options)
+    if not options.pop("strict", True):
+        options["allow"] = WARNINGS
+    for name, value in options.items():
         flag = f"--{name.replace('_', '-')}"
         command += [flag] if value is True else [f"{flag}={item}" for item in (value if isinstance(value, list) else [value])]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
@@ -253,6 +258,8 @@ def row(program: list[str], folder: Path, case: Case) -> Json:
     said = result.stderr if result.returncode > 1 else verdict["reason"] or " ".join(verdict["warnings"])
     if result.returncode != case.code or not re.search(case.says, said):
         sys.exit(f"{case.name}, {case.request}: exit code {result.returncode}, expected {case.code} and /{case.says}/\n{said}")
+    if verdict.get("reason"):
+        verdict["reason"] = verdict["reason"].replace("pass --allow", "allow")
     # These are about the command's own files. The packages have a checkpoint for each choice.
     for key in ("checkpoint", "inherited_tokens", "trusted_checkpoints"):
         verdict.pop(key, None)
@@ -271,6 +278,7 @@ def main(path: str, folder: Path) -> None:
     message = honest["call"].response["choices"][0]["message"]
     assert message["reasoning"] and message["content"] == "Café now." and len(message["tool_calls"]) == 1, message
     cases = [*honest.values(), *changed_requests(honest), *changed_responses(honest), *false_proofs(program, folder, honest)]
+    cases = [replace(case, options=case.options | {"strict": False}) for case in cases]
     cases += strict_cases(honest, log_key)
     rows = [row(program, folder, case) | {"honest": case.name in honest} for case in cases]
     print(f"{len(rows)} responses, {sum(case.code == 0 for case in cases)} of them accepted by {path}")

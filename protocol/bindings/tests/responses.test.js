@@ -32,7 +32,7 @@ for (const row of rows) {
 for (const row of rows.filter(({ request, response }) => Array.isArray(response) && !request.input)) {
   test(`the page on ${row.name}`, async () => {
     const worker = (options, { request, chunks }) =>
-      verify({ proofs: row.proofs, request, response: chunks, options }).then(
+      verify({ proofs: row.proofs, request, response: chunks, options: { ...options, strict: false } }).then(
         (accepted) => ({ accepted: { ...accepted, seconds: 0 } }),
         (error) => ({ reason: error.message, judged: error.name === "Rejected" }),
       );
@@ -42,14 +42,15 @@ for (const row of rows.filter(({ request, response }) => Array.isArray(response)
     if (row.code > 0) assert.equal(tone, ["failed", "caution"][row.code - 1]);
     else if (row.verdict.waived.length > 0) assert.equal(`${tone}: ${label}`, "caution: Valid proof, but the server ignored temperature");
     else if (!row.verdict.choices[0].message.content?.trim()) assert.equal(`${tone}: ${label}`, "caution: Valid proof, but no answer");
-    else assert.equal(tone, row.verdict.warnings.length > 0 ? "qualified" : "verified");
+    else if (row.verdict.warnings.length > 0) assert.equal(tone, row.options.unfinished ? "qualified" : "caution");
+    else assert.equal(tone, "verified");
     assert.deepEqual(facts.filter(({ name }) => name === "Warning").map(({ value }) => value), row.verdict.warnings ?? []);
   });
 }
 
 test("a receipt verifies alone, and only for its own response", async () => {
   const { request, response, verdict } = rows.find(({ name }) => name === "call");
-  const signed = await verifyReceipt(request, response, logKey, { modelId, strict: true });
+  const signed = await verifyReceipt(request, response, logKey, { modelId });
   assert.deepEqual(signed.choices[0].message, camelChoice(verdict.choices[0]).message);
   await assert.rejects(verifyReceipt(request, JSON.stringify(response).replace("now", "later"), logKey), { name: "Rejected" });
   await assert.rejects(verifyReceipt(request, response, logKey, { modelId: "smollm2" }), { name: "Rejected" });
@@ -72,9 +73,9 @@ test("a compressed proof passes only under the caller's list or model key", asyn
   const [proof, ordinary, keyList, saved, keyFile] = ["plain.obk", "ordinary.obk", "keys.obkl", "plain.json", "model.key"].map((name) => readFileSync(join(stored, name)));
   const [{ request, response }, key] = [JSON.parse(saved), String(keyFile).trim()];
   const verifier = await createVerifier(readFileSync(join(model, "registered.obr")));
-  const whole = (options) => verifyResponse(request, response, verifier.modelId, { files: model, proofs: [proof], compressed: true, ...options });
+  const whole = (options) => verifyResponse(request, response, verifier.modelId, { files: model, proofs: [proof], compressed: true, weightsChecked: true, ...options });
   const ownList = Buffer.from(keyList).fill(0, 64, 96);
-  for (const options of [{ keyList }, { keyList, key }]) {
+  for (const options of [{ keyList, weightsChecked: true }, { keyList, key, weightsChecked: true }]) {
     assert.equal((await whole(options)).choices[0].derivation, 2);
     assert.equal(verifier.verify(proof, options).derivation, 2);
     assert.equal((await verifier.withFiles(model)).verify(proof, options).derivation, 2);
@@ -92,7 +93,7 @@ test("a compressed proof passes only under the caller's list or model key", asyn
 test("a bad server gives an error and no verdict", async () => {
   const [request, response] = ["request.json", "response.json"].map((name) => readFileSync(join(servers.golden, name)));
   const id = JSON.parse(response).obelysk.model_id;
-  for (const server of servers.honest) assert.equal((await verifyResponse(request, response, id, { server })).modelId, id);
+  for (const server of servers.honest) assert.equal((await verifyResponse(request, response, id, { server, strict: false })).modelId, id);
   for (const { server, timeout, error, message } of servers.cases) {
     await assert.rejects(verifyResponse(request, response, id, { server, timeout, maxBytes: 8 << 20 }), { name: error, message: new RegExp(message) });
   }

@@ -14,6 +14,7 @@ from typing import Any
 
 KEYS = ("security_bits", "mode", "model_id", "ids", "sequences", "sampling", "decoding", "digest")
 PROOF_WARNINGS = ("unchecked_weights", "unchecked_scale", "server_seed", "hidden_prompt")
+FILE_WARNINGS = ("unchecked_files", "unchecked_end")
 GOLDEN = Path(__file__).resolve().parents[3] / "tests" / "golden"
 # Offsets in a registration, and of the model id in a proof.
 SEED_GRINDING, DESCRIPTOR_LENGTH, DESCRIPTOR, KIND, NAME_LENGTH = 10, 45, 49, 55, 56
@@ -146,6 +147,7 @@ def row(program: str, case: Case, proof: Path) -> dict[str, Any]:
     home = proof.with_suffix(".home")
     arguments = ["verify", str(proof), "--model", str(case.registration), *["--drawn"] * case.options.get("drawn", False)]
     arguments += [f"--{name}={case.options[name]}" for name in ("temperature", "seed", "sequence", "key") if name in case.options]
+    arguments += [f"--allow={code}" for code in (*PROOF_WARNINGS, *FILE_WARNINGS)]
     found = run(program, arguments, home)
     if case.options.get("weights_checked"):
         (home / "checked").mkdir(parents=True)

@@ -7,6 +7,7 @@ import threading
 import unittest
 import warnings
 from dataclasses import asdict
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
@@ -22,11 +23,14 @@ class Verdicts(unittest.TestCase):
     """Verdicts and reasons."""
 
     def check_strictness(self, proof: bytes, registration: bytes, options: dict[str, Any], codes: list[str]) -> None:
-        """A strict verifier needs every one of the codes allowed."""
-        obelysk.verify(proof, registration, **options, strict=True, allow=codes)
-        with self.assertRaises(obelysk.Rejected) as rejected:
-            obelysk.verify(proof, registration, **options, strict=True, allow=set(codes) - {codes[-1]})
-        self.assertEqual(set(rejected.exception.warning_codes), {codes[-1]})
+        """A verifier needs every code allowed, except those that its options accept."""
+        named = {"server_seed": "drawn", "tolerance": "tolerance", "scored_text": "scored"}
+        risks = [code for code in codes if named.get(code) not in options]
+        obelysk.verify(proof, registration, **options, allow=risks)
+        if risks:
+            with self.assertRaises(obelysk.Rejected) as rejected:
+                obelysk.verify(proof, registration, **options, allow=set(risks) - {risks[-1]})
+            self.assertEqual(set(rejected.exception.warning_codes), {risks[-1]})
 
     def test_all_verdicts_are_those_of_the_native_program(self) -> None:
         """Every proof in the table gets the same verdict and reason."""
@@ -39,7 +43,7 @@ class Verdicts(unittest.TestCase):
                     self.assertEqual(str(rejected.exception), row["verdict"]["reason"])
                     continue
                 hidden = -1 in row["verdict"]["ids"]
-                accepted = obelysk.verify(proof, registration, **row["options"], hidden=hidden)
+                accepted = obelysk.verify(proof, registration, **row["options"], hidden=hidden, strict=False)
                 if hidden:
                     with self.assertRaisesRegex(obelysk.Rejected, "hides a prompt"):
                         obelysk.verify(proof, registration)
@@ -53,7 +57,7 @@ class Verdicts(unittest.TestCase):
                 self.assertEqual((found.pop("texts"), found.pop("token_texts")), ([], {}))
                 self.assertEqual((found.pop("checkpoint"), found.pop("inherited_tokens")), (None, 0))
                 self.assertEqual(found, {"derivation": None} | row["verdict"])
-                if accepted.warning_codes and not hidden:
+                if not hidden:
                     self.check_strictness(proof, registration, row["options"], accepted.warning_codes)
                 self.assertEqual(obelysk.model_id(registration) != accepted.model_id, row["name"].startswith("older proof"))
                 self.assertEqual(obelysk.inspect(memoryview(proof)).ids, accepted.ids)
@@ -62,7 +66,7 @@ class Verdicts(unittest.TestCase):
         """They need no tokenizer, and a bias may name its tokens by integers."""
         row = next(row for row in TEXTS if row["name"] == "penalties")
         files = Path(row["proof"]).read_bytes(), Path(row["folder"], "registered.obr").read_bytes()
-        options = {"temperature": 0.8, "seed": 5, **row["decoding"][0]}
+        options = {"temperature": 0.8, "seed": 5, "weights_checked": True, **row["decoding"][0]}
         self.assertEqual(obelysk.verify(*files, **options | {"logit_bias": {7: -100, 12: 1.5}}).decoding, row["decoding"])
         mistakes = [(obelysk.Rejected, None), (TypeError, {"7 scored": 1}), (TypeError, [7]), (ValueError, {7: 1, "7": 2})]
         for error, bias in [*mistakes, (ValueError, {7: 101})]:
@@ -83,13 +87,12 @@ class Verdicts(unittest.TestCase):
                     self.assertEqual(str(rejected.exception), row["reason"])
                     self.assertEqual(rejected.exception.inexact, "tolerance" in row["reason"])
                 else:
-                    accepted = obelysk.verify(proof, registration, **options)
+                    accepted = obelysk.verify(proof, registration, **options, strict=False)
                     found = [{"prompt": t.prompt, "completion": t.completion, "end": t.end} for t in accepted.texts]
                     self.assertEqual(found, row["texts"])
                     self.assertEqual(accepted.decoding, row["decoding"])
                     self.assertEqual(sorted(accepted.warning_codes), row["warning_codes"])
-                    if accepted.warning_codes:
-                        self.check_strictness(proof, registration, options, accepted.warning_codes)
+                    self.check_strictness(proof, registration, options, accepted.warning_codes)
                     self.assertEqual(sum(s.gap_sum for s in accepted.scores), sum(s["gap_sum"] for s in row["scores"] or []))
                     choices = {token.choice for score in accepted.scores for token in score.tokens if token.choice != token.id}
                     self.assertLessEqual(choices, accepted.token_texts.keys())
@@ -127,31 +130,33 @@ class Verdicts(unittest.TestCase):
         """A proof that passes without an option fails with any empty value of it."""
         row = next(row for row in TEXTS if row["name"] == "true chat")
         proof, registration = Path(row["proof"]).read_bytes(), Path(row["folder"], "registered.obr").read_bytes()
-        obelysk.verify(proof, registration, model_id=obelysk.model_id(registration).upper(), temperature=None, seed=None)
-        with self.assertRaises(obelysk.Rejected):
-            obelysk.verify(proof, registration, model_id="0" * 64)
+        verify = partial(obelysk.verify, proof, registration, weights_checked=True)
+        verify(model_id=obelysk.model_id(registration).upper(), temperature=None, seed=None)
+        self.assertRaises(obelysk.Rejected, verify, model_id="0" * 64)
         values: list[Any] = [False, 0, "", []]
         for name in ("prompt", "messages", "completion", "text", "model_id"):
             for value in values:
                 with self.subTest(name, value=value), self.assertRaises((TypeError, ValueError, obelysk.Rejected)):
-                    obelysk.verify(proof, registration, files=row["folder"], **{name: value})
+                    verify(files=row["folder"], **{name: value})
 
     def test_every_declared_default_can_be_given(self) -> None:
         """A wrapper may forward them. Python warns of the checks that None leaves out."""
-        row = next(row for row in TEXTS if row["name"] == "true chat")
+        row = next(row for row in TEXTS if row["name"] == "with its limit")
         proof, registration = Path(row["proof"]).read_bytes(), Path(row["folder"], "registered.obr").read_bytes()
         parameters = inspect.signature(obelysk.verify).parameters.values()
         defaults = {parameter.name: parameter.default for parameter in parameters if parameter.default is not parameter.empty}
+        checked = {"weights_checked": True}
         with self.assertWarnsRegex(UserWarning, "None: completion, model_id, prompt, messages, text$"):
-            self.assertEqual(obelysk.verify(proof, registration, **defaults), obelysk.verify(proof, registration))
-        options = row["options"] | {"files": row["folder"], "model_id": obelysk.model_id(registration)}
+            accepted = obelysk.verify(proof, registration, **defaults | checked)
+        self.assertEqual(accepted, obelysk.verify(proof, registration, **checked))
+        options = row["options"] | checked | {"files": row["folder"], "model_id": obelysk.model_id(registration)}
         with warnings.catch_warnings():
             warnings.simplefilter("error")
             accepted = obelysk.verify(proof, registration, **defaults | options)
         self.assertEqual(accepted, obelysk.verify(proof, registration, **options))
         row = next(row for row in TEXTS if row["name"] == "sampled")
         proof, registration = Path(row["proof"]).read_bytes(), Path(row["folder"], "registered.obr").read_bytes()
-        self.assertIn("server_seed", obelysk.verify(proof, registration, temperature=0.8, seed=None).warning_codes)
+        self.assertRaisesRegex(obelysk.Rejected, "server_seed", obelysk.verify, proof, registration, temperature=0.8, seed=None)
 
     def test_an_invalid_model_id_is_a_type_error_and_a_value_error(self) -> None:
         """Programs written for 0.2.0 catch TypeError."""

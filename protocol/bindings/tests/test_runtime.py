@@ -40,7 +40,7 @@ class Package(unittest.TestCase):
 
         def digest(proof: bytes) -> str:
             try:
-                return obelysk.verify(proof, REGISTRATION).digest
+                return obelysk.verify(proof, REGISTRATION, weights_checked=True).digest
             except obelysk.Rejected as error:
                 return str(error)
 

@@ -15,6 +15,8 @@ from typing import Any
 GOLDEN = Path(__file__).resolve().parents[3] / "tests" / "golden"
 MODEL = GOLDEN / "74861ab" / "home" / "models" / "drawn"
 GROUPED = GOLDEN / "c9cbc35e" / "home" / "models" / "grouped"
+ALLOW = "--allow=unchecked_weights,unchecked_scale,unchecked_template,unchecked_end,uncompared_prompt,early_cutoff"
+"""The table has the warnings of each verdict, and the packages' tests check that they reject by default."""
 END_TOKEN = "</s>"
 CHAT = [{"role": "system", "content": "Be brief"}, {"role": "user", "content": "Café?"}]
 
@@ -88,11 +90,12 @@ def flags(options: dict[str, Any]) -> list[str]:
 def own_answer_cases(program: Program) -> list[Case]:
     """Return cases for the model's own answers to a chat and to a plain prompt, in one proof."""
     proof = program.prove("own", [{"messages": CHAT, "max_tokens": 3}, {"prompt": "Hi", "max_tokens": 2}])
-    chat, plain = program.run(["verify", str(proof), "--model", str(MODEL)])["texts"]
+    chat, plain = program.run(["verify", str(proof), "--model", str(MODEL), ALLOW])["texts"]
     true = {"messages": CHAT, "completion": chat["completion"]}
     cases = [
         Case("nothing expected", proof, 0),
         Case("true chat", proof, 0, true),
+        Case("with its limit", proof, 0, true | {"max_tokens": 3}),
         Case("true second sequence", proof, 0, {"prompt": "Hi", "completion": plain["completion"], "sequence": 1}),
         Case("completion without its prompt", proof, 0, {"completion": chat["completion"]}),
         Case("changed completion", proof, 1, true | {"completion": chat["completion"] + " "}),
@@ -118,7 +121,7 @@ def served_answer_cases(program: Program) -> list[Case]:
     """Return cases for an answer that another engine could have served: one character in two tokens, with gaps of about 4."""
     messages = [{"role": "user", "content": "What!"}]
     proof = program.prove("served", [{"messages": messages, "completion_ids": program.tokenize("é")}])
-    exact = {"messages": messages, "completion": "é"}
+    exact = {"messages": messages, "completion": "é", "max_tokens": 2}
     return [
         Case("within the tolerance", proof, 0, exact | {"tolerance": 10}),
         Case("without a tolerance", proof, 1, exact),
@@ -179,7 +182,7 @@ def golden_cases() -> list[Case]:
 
 def row(program: Program, case: Case) -> dict[str, Any]:
     """Return a case with the CLI's verdict on it."""
-    found = program.run(["verify", str(case.proof), "--model", str(case.folder), *flags(case.options)], case.code)
+    found = program.run(["verify", str(case.proof), "--model", str(case.folder), ALLOW, *flags(case.options)], case.code)
     given = {"name": case.name, "proof": str(case.proof), "folder": str(case.folder), "options": case.options}
     if case.code == 2:
         return given | {"unusable": case.unusable}

@@ -20,7 +20,7 @@ const rowNamed = (name) => table.find((row) => row.name === name);
 for (const row of table) {
   test(row.name, async () => {
     const verifier = await verifierFor(row.folder);
-    const verify = () => verifier.verify(readFileSync(row.proof), camelCase(row.options));
+    const verify = () => verifier.verify(readFileSync(row.proof), { ...camelCase(row.options), strict: false });
     if (row.unusable) return assert.throws(verify, { name: "Error", message: new RegExp(row.unusable) });
     if (row.reason) return assert.throws(verify, { name: "Rejected", message: row.reason, inexact: row.reason.includes("tolerance") });
     const { texts, sequences, warningCodes, scores, decoding } = verify();
@@ -37,7 +37,7 @@ for (const row of table) {
 test("a verdict's decoding is also the options that require it, without the tokenizer", async () => {
   const { folder, proof, options: { temperature, seed }, decoding } = rowNamed("penalties");
   const verifier = await createVerifier(readFileSync(join(folder, "registered.obr")));
-  const verify = (change) => verifier.verify(readFileSync(proof), { temperature, seed, ...camelCase(decoding[0]), ...change });
+  const verify = (change) => verifier.verify(readFileSync(proof), { temperature, seed, strict: false, ...camelCase(decoding[0]), ...change });
   assert.deepEqual(verify().decoding, decoding.map(camelCase));
   assert.throws(() => verify({ logitBias: undefined }), { name: "Rejected", message: /another `logit_bias`/ });
   for (const logitBias of [new Map([[7, -100]]), [1], { "7 scored": 1 }, { 7: "1 scored" }]) assert.throws(() => verify({ logitBias }), TypeError);
@@ -47,7 +47,7 @@ test("a verdict's decoding is also the options that require it, without the toke
 test("messages are read as the server reads them", async () => {
   const { folder, proof, options, texts } = rowNamed("true chat");
   const messages = options.messages.map(({ role, content }) => ({ role: role.replace("system", "developer"), content: [{ type: "text", text: content }], refusal: null }));
-  assert.equal((await verifierFor(folder)).verify(readFileSync(proof), { messages }).texts[0].prompt, texts[0].prompt);
+  assert.equal((await verifierFor(folder)).verify(readFileSync(proof), { messages, strict: false }).texts[0].prompt, texts[0].prompt);
 });
 
 test("a misspelt option or a missing text does not skip a comparison", async () => {
@@ -65,32 +65,33 @@ test("no missing or false value switches a check off", async () => {
   const invalid = [{ seedSignature: "00" }, { hidden: "false" }, { drawn: "false" }, { temperature: 1, seed: null }, { drawn: true, seed: undefined }];
   invalid.push({ ended: 0 }, { ended: null }, new Map([["prompt", "a"]]), Promise.resolve({}), null, false);
   for (const verifier of [await createVerifier(readFileSync(join(folder, "registered.obr"))), await verifierFor(folder)]) {
-    verifier.verify(bytes, { modelId: verifier.modelId.toUpperCase(), temperature: undefined, seed: undefined, hidden: undefined });
-    assert.throws(() => verifier.verify(bytes, { modelId: "0".repeat(64) }), { name: "Rejected" });
-    assert.throws(() => verifier.verify(bytes, Object.create({ completion: "another answer" })));
+    const verify = (options) => verifier.verify(bytes, { weightsChecked: true, ...options });
+    verify({ modelId: verifier.modelId.toUpperCase(), temperature: undefined, seed: undefined, hidden: undefined });
+    assert.throws(() => verify({ modelId: "0".repeat(64) }), { name: "Rejected" });
+    assert.throws(() => verifier.verify(bytes, Object.create({ weightsChecked: true, completion: "another answer" })));
     for (const options of invalid) assert.throws(() => verifier.verify(bytes, options), TypeError);
     for (const name of ["prompt", "messages", "completion", "text", "modelId"]) {
-      for (const value of [undefined, null, false, 0, "", []]) assert.throws(() => verifier.verify(bytes, { [name]: value }), Error, `${name}: ${value}`);
+      for (const value of [undefined, null, false, 0, "", []]) assert.throws(() => verify({ [name]: value }), Error, `${name}: ${value}`);
     }
   }
 });
 
 /** Returns the function that the page's worker provides, and the turn of a chat that shows this row's texts. */
-async function pageOf(name, proof = rowNamed(name).proof) {
+async function pageOf(name, { proof = rowNamed(name).proof, weightsChecked = true } = {}) {
   const { folder, options } = rowNamed(name);
   const verifier = await verifierFor(folder);
   const bytes = readFileSync(proof);
   const verify = async (options, exchange) => {
     try {
       const accepted = exchange
-        ? await verifyResponse(exchange.request, exchange.chunks, exchange.modelId, { ...options, files: folder, proofs: [bytes] })
-        : verifier.verify(bytes, options);
+        ? await verifyResponse(exchange.request, exchange.chunks, exchange.modelId, { ...options, strict: false, weightsChecked, files: folder, proofs: [bytes] })
+        : verifier.verify(bytes, { ...options, strict: false, weightsChecked });
       return { accepted: { ...accepted, seconds: 0 } };
     } catch (error) {
       return { reason: error.message, judged: error.name === "Rejected", inexact: error.inexact };
     }
   };
-  const request = { model: "toy", messages: options.messages };
+  const request = { model: "toy", messages: options.messages, max_tokens: options.max_tokens };
   return { verify, turn: { request, modelId: verifier.modelId, ...streamOf(options.completion) } };
 }
 
@@ -103,9 +104,9 @@ function streamOf(content, stopped = false) {
 const shownText = ({ spans }) => spans.map((span) => span.text).join("");
 
 test("the page accepts a true text, and rejects a changed one", async () => {
-  const { verify, turn } = await pageOf("true chat");
+  const { verify, turn } = await pageOf("with its limit");
   const verdict = await page.judgeTurn(verify, turn, 0);
-  assert.match(`${verdict.tone} ${verdict.label}`, /^qualified ✓ Verified, with \d warning/);
+  assert.equal(`${verdict.tone} ${verdict.label}`, "verified ✓ Verified in your browser");
   const text = page.textOf(turn.chunks);
   assert.equal(shownText(verdict), text);
   assert.ok(verdict.spans.every((span) => !span.title));
@@ -123,6 +124,13 @@ test("the page accepts a true text, and rejects a changed one", async () => {
   }
   assert.match((await page.judgeTurn(verify, { ...turn, ...streamOf("No") }, 0)).summary, /is "No", but the proof gives ".+"/);
   assert.equal(shownText(await page.judgeTurn(verify, { ...turn, ...streamOf(text[0], true) }, 0)), text[0]);
+});
+
+test("the page does not call an answer verified if another could have passed", async () => {
+  for (const { verify, turn } of [await pageOf("true chat"), await pageOf("with its limit", { weightsChecked: false })]) {
+    const { tone, label } = await page.judgeTurn(verify, turn, 0);
+    assert.equal(`${tone} ${label}`, "caution Not verified: a valid proof, with 1 warning");
+  }
 });
 
 test("the page gives no verdict with a tokenizer that the model id does not cover", async () => {
@@ -144,18 +152,18 @@ test("the page needs the user's tolerance for a served answer, and marks its tok
 test("the page shows a proof file as text", async () => {
   const { verify } = await pageOf("nothing expected");
   const { tone, sequences } = await page.judgeFile(verify, 0);
-  assert.equal(tone, "qualified");
+  assert.equal(tone, "verified");
   const texts = sequences.map((sequence) => ({ prompt: sequence.prompt, completion: shownText(sequence), end: "cut_off" }));
   assert.deepEqual(texts, rowNamed("nothing expected").texts);
 });
 
 test("the page does not reject a proof file that it cannot judge", async () => {
   const golden = join(process.env.OBELYSK_PAGE, "../../../tests/golden");
-  const { verify } = await pageOf("nothing expected", join(golden, "schema-1/p.obk"));
+  const { verify } = await pageOf("nothing expected", { proof: join(golden, "schema-1/p.obk") });
   const { tone, label } = await page.judgeFile(verify, 0);
   assert.deepEqual({ tone, label }, { tone: "caution", label: "Not verified: needs its request" });
   assert.equal((await page.judgeFile((await pageOf("penalties")).verify, 0)).label, "Not verified");
-  const other = await pageOf("nothing expected", join(golden, "b880065/proofs/decoder-1.obk"));
+  const other = await pageOf("nothing expected", { proof: join(golden, "b880065/proofs/decoder-1.obk") });
   const verdict = await page.judgeFile(async (options) => ({ ...(await other.verify(options)), namedModelId: "ab" }), 0);
   assert.deepEqual([verdict.tone, verdict.namedModelId], ["caution", "ab"]);
 });

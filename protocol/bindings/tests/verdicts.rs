@@ -79,14 +79,14 @@ fn strict_covers_the_warnings_of_the_proof_and_of_its_texts() {
     let sampled = verify(json!({ "drawn": true, "weights_checked": true }));
     assert_eq!(sampled["warning_codes"], json!(["server_seed"]));
     let mut options = json!({
-        "drawn": true, "weights_checked": true, "strict": true,
+        "drawn": true, "weights_checked": true,
         "completion": sampled["texts"][0]["completion"],
     });
     let refused = verify(options.clone());
     assert!(refused["reason"].is_string());
     assert_eq!(
         refused["warning_codes"],
-        json!(["server_seed", "uncompared_prompt"])
+        json!(["uncompared_prompt", "early_cutoff"])
     );
     options["allow"] = refused["warning_codes"].clone();
     assert_eq!(verify(options)["texts"], sampled["texts"]);
@@ -107,7 +107,7 @@ fn strict_covers_the_warnings_of_the_proof_and_of_its_texts() {
         json!({ "seed": "5 drawn" }),
         json!({ "drawn": "false" }),
         json!({ "strict": true, "allow": ["seed"] }),
-        json!({ "allow": ["server_seed"] }),
+        json!({ "strict": false, "allow": ["server_seed"] }),
         json!({ "model_id": "smollm" }),
         json!({ "Prompt": "Hi" }),
     ] {
@@ -120,14 +120,15 @@ fn a_proof_alone_takes_a_model_and_the_strict_option() {
     let registration = golden("74861ab/home/models/drawn/registered.obr");
     let proof = golden("74861ab/proofs/drawn-1.obk");
     let verify = |words: &str| {
-        let words = format!("drawn weights_checked {words}");
+        let words = format!("temperature=0.8 weights_checked {words}");
         parse(verify_with_options(&registration, &proof, &words))
     };
     let id = parse(model(&registration))["model_id"].take();
     let allowed = format!("strict allow=server_seed model_id={}", id.as_str().unwrap());
     assert_eq!(verify(&allowed)["model_id"], id);
-    assert_eq!(verify("strict")["warning_codes"], json!(["server_seed"]));
-    assert!(verify("strict")["reason"].is_string());
+    assert_eq!(verify("strict=false")["model_id"], id);
+    assert_eq!(verify("")["warning_codes"], json!(["server_seed"]));
+    assert!(verify("")["reason"].is_string());
     assert!(verify("model_id=smollm2")["reason"].is_string());
     let known = call!(obelysk_known_models());
     assert!(
@@ -155,18 +156,21 @@ fn a_response_gives_its_message_and_a_receipt_passes_alone() {
         let call = call.to_string();
         call!(obelysk_verify_response(call, request, response, contents))
     };
-    let verified = verify(&id, json!({}))["verified"].take();
+    let verified = verify(&id, json!({ "strict": false }))["verified"].take();
     assert_eq!(
         verified["choices"][0]["message"]["tool_calls"][0]["name"],
         "pay"
     );
     assert_eq!(
-        verify(&id, json!({ "strict": true }))["warning_codes"],
+        verify(&id, json!({}))["warning_codes"],
         verified["warning_codes"]
     );
-    assert!(verify(&id, json!({ "log_key": key }))["reason"].is_string());
+    assert!(verify(&id, json!({ "strict": false, "log_key": key }))["reason"].is_string());
     assert_eq!(
-        verify(&id, json!({ "api": "chat", "stored_items": { "a": "[]" } }))["verified"],
+        verify(
+            &id,
+            json!({ "strict": false, "api": "chat", "stored_items": { "a": "[]" } })
+        )["verified"],
         verified
     );
     for invalid in [

@@ -79,6 +79,7 @@ fn a_proof_is_accepted_only_for_its_prompt_completion_and_model() {
         Verifier::new(&model)
             .prompt("Hello")
             .completion(answer.completion())
+            .max_tokens(3)
     };
     let verified = verifier().model_id(model.id()).verify(&proof).unwrap();
     assert!(verified.security_bits() >= 96.0);
@@ -109,7 +110,11 @@ fn a_proof_is_accepted_only_for_its_prompt_completion_and_model() {
         .register("other", 2, &RegisterOptions::default())
         .unwrap();
     assert!(matches!(
-        expect_rejection(Verifier::new(&other).verify(&proof)),
+        expect_rejection(
+            Verifier::new(&other)
+                .allow(obelysk_sdk::WarningCode::ALL)
+                .verify(&proof)
+        ),
         Rejection::Proof(_)
     ));
     let mut damaged = proof.bytes().to_vec();
@@ -122,12 +127,16 @@ fn a_proof_is_accepted_only_for_its_prompt_completion_and_model() {
     }
 
     let without_prompt = Verifier::new(&model)
+        .allow(obelysk_sdk::WarningCode::ALL)
         .completion(answer.completion())
         .verify(&proof)
         .unwrap();
     assert!(without_prompt.warnings()[0].contains("its prompt is not"));
     assert!(matches!(
-        Verifier::new(&model).text("Hello").verify(&proof),
+        Verifier::new(&model)
+            .allow(obelysk_sdk::WarningCode::ALL)
+            .text("Hello")
+            .verify(&proof),
         Err(Error::Expectation(ExpectationError::TextForDecoder))
     ));
     assert!(matches!(
@@ -149,6 +158,7 @@ fn the_registration_alone_verifies_token_ids_but_not_texts() {
     let registration_only = Model::open(file).unwrap();
     let prompt = Prompt::Ids(answer.prompt_ids().to_vec());
     let verified = Verifier::new(&registration_only)
+        .allow(obelysk_sdk::WarningCode::ALL)
         .prompt(prompt.clone())
         .completion_ids(vec![answer.completion_ids().to_vec()])
         .verify(&proof)
@@ -156,6 +166,7 @@ fn the_registration_alone_verifies_token_ids_but_not_texts() {
     assert!(verified.texts().is_empty() && !verified.warnings().is_empty());
     assert!(matches!(
         Verifier::new(&registration_only)
+            .allow(obelysk_sdk::WarningCode::ALL)
             .prompt("Hello")
             .verify(&proof),
         Err(Error::Expectation(ExpectationError::NoTokenizer(_)))
@@ -179,7 +190,11 @@ fn a_sampled_chat_needs_its_seed_or_gives_a_warning() {
                 .unwrap(),
         )
         .unwrap();
-    let verifier = || Verifier::new(&model).prompt(chat.clone());
+    let verifier = || {
+        Verifier::new(&model)
+            .allow(obelysk_sdk::WarningCode::ALL)
+            .prompt(chat.clone())
+    };
     assert!(
         verifier()
             .sampled(parameters)
@@ -220,7 +235,9 @@ fn hidden_text_is_compared_only_with_its_opening() {
         completion: false,
     });
     let proof = model.prove_with(&answer, &options).unwrap();
-    let verifier = Verifier::new(&model).prompt("Hello");
+    let verifier = Verifier::new(&model)
+        .allow(obelysk_sdk::WarningCode::ALL)
+        .prompt("Hello");
     assert!(matches!(
         expect_rejection(verifier.verify(&proof)),
         Rejection::Hidden("prompt")
@@ -231,7 +248,10 @@ fn hidden_text_is_compared_only_with_its_opening() {
             .iter()
             .any(|warning| warning.contains("tokens are hidden"))
     };
-    let unopened = Verifier::new(&model).verify(&proof).unwrap();
+    let unopened = Verifier::new(&model)
+        .allow(obelysk_sdk::WarningCode::ALL)
+        .verify(&proof)
+        .unwrap();
     assert!(unopened.clone().strict(&[]).is_err());
     let allowed = [obelysk_sdk::WarningCode::HIDDEN_PROMPT];
     assert!(warns(unopened.strict(&allowed).unwrap()));
@@ -286,8 +306,11 @@ fn a_valid_proof_below_the_security_floor_is_rejected() {
         .unwrap()
         .prove(&input, Mode::Forked, &|_, _, _| ())
         .unwrap();
-    let reason =
-        expect_rejection(Verifier::new(&Model::open(folder.path()).unwrap()).verify(proof.write()));
+    let reason = expect_rejection(
+        Verifier::new(&Model::open(folder.path()).unwrap())
+            .allow(obelysk_sdk::WarningCode::ALL)
+            .verify(proof.write()),
+    );
     assert!(reason.to_string().contains("bits"), "{reason}");
 }
 

@@ -357,10 +357,10 @@ fn a_damaged_checkpoint_is_no_parent() {
     let with_level = |thousandths: u32| {
         let mut bytes = bytes.clone();
         bytes[level.clone()].copy_from_slice(&thousandths.to_le_bytes());
-        bits(&Checkpoint::read(&bytes).unwrap())
+        Checkpoint::read(&bytes)
     };
-    assert_eq!(with_level(96_000), Ok(96.0));
-    let too_weak = VerifyError::Security { found: 95 };
-    assert_eq!(with_level(95_999), Err(too_weak.into()));
-    assert!(with_level(u32::MAX).unwrap() < 128.0);
+    assert_eq!(bits(&with_level(96_000).unwrap()), Ok(96.0));
+    assert!(bits(&with_level(u32::MAX).unwrap()).unwrap() < 128.0);
+    // No verdict has a level below the floor.
+    assert!(with_level(95_999).is_err());
 }

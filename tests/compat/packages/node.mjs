@@ -39,7 +39,7 @@ for (const [name, { model, proof, options, texts }] of Object.entries(JSON.parse
   }
 }
 const { request, response } = JSON.parse(readFileSync(join(golden, "schema-1/receipts.jsonl"), "utf8"));
-const evidence = { files: join(golden, "74861ab/home/models/drawn"), proofs: [readFileSync(join(golden, "schema-1/p.obk"))] };
+const evidence = { strict: false, files: join(golden, "74861ab/home/models/drawn"), proofs: [readFileSync(join(golden, "schema-1/p.obk"))] };
 for (const [name, sent] of Object.entries({ response: request, "other request": { ...request, response_format: null } })) {
   results[name] = await api.verifyResponse(sent, response, response.obelysk.model_id, evidence).catch((error) => ({ throws: error.name, inexact: error.inexact }));
 }

@@ -7,6 +7,7 @@ import json
 import os
 import subprocess
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -83,15 +84,16 @@ def python_declarations() -> Iterator[str]:
 def python_responses() -> Iterator[str]:
     response = EXCHANGE["response"]
     model_id = response["obelysk"]["model_id"]
+    verify = partial(obelysk.verify_response, files=RESPONSE_MODEL, strict=False)
     for name, request in REQUESTS.items():
         result: object
         try:
-            result = obelysk.verify_response(request, response, model_id, files=RESPONSE_MODEL, proofs=[RESPONSE_PROOF])
+            result = verify(request, response, model_id, proofs=[RESPONSE_PROOF])
         except obelysk.Rejected as error:
             result = {"raises": type(error).__name__, **vars(error)}
         yield from flatten(f"{name}: $", result)
     bodies = (TURN["request"], TURN["response"])
-    verified = obelysk.verify_response(*bodies, model_id, files=RESPONSE_MODEL, proofs=[CONVERSATION_PROOF], log_key=LOG_KEY)
+    verified = verify(*bodies, model_id, proofs=[CONVERSATION_PROOF], log_key=LOG_KEY)
     yield from flatten("conversation: $", verified)
     yield from flatten("receipt: $", obelysk.verify_receipt(*bodies, LOG_KEY, model_id=model_id))
     yield from flatten("package: $.known_models", [f"{m.preset} {m.release} {m.model_id}" for m in obelysk.known_models()])
@@ -132,7 +134,7 @@ def c_responses(library: ctypes.CDLL) -> Iterator[str]:
     files = {path.name: path.read_bytes() for path in paths if path.exists()}
     call = {
         "model_id": EXCHANGE["response"]["obelysk"]["model_id"],
-        "options": {"tolerance": 0, "unfinished": False, "weights_checked": True},
+        "options": {"tolerance": 0, "unfinished": False, "weights_checked": True, "strict": False},
         "files": [{"name": file, "bytes": len(content)} for file, content in files.items()],
         "proofs": [len(RESPONSE_PROOF)],
     }
@@ -141,7 +143,7 @@ def c_responses(library: ctypes.CDLL) -> Iterator[str]:
         bodies = (json.dumps(body).encode() for body in (call, request, EXCHANGE["response"]))
         yield from flatten(f"{name}: $", call_c(library, "obelysk_verify_response", *bodies, contents))
     turn = [json.dumps(TURN[part]).encode() for part in ("request", "response")]
-    call |= {"options": {"log_key": LOG_KEY}, "proofs": [len(CONVERSATION_PROOF)]}
+    call |= {"options": {"log_key": LOG_KEY, "strict": False}, "proofs": [len(CONVERSATION_PROOF)]}
     contents = b"".join([*files.values(), CONVERSATION_PROOF])
     yield from flatten("conversation: $", call_c(library, "obelysk_verify_response", json.dumps(call).encode(), *turn, contents))
     receipt_call = json.dumps({"options": call["options"]}).encode()
@@ -153,12 +155,12 @@ def c_responses(library: ctypes.CDLL) -> Iterator[str]:
 def c_options(options: dict[str, Any]) -> str:
     """Spells options as `obelysk_verify_with_options` takes them. A list repeats its option."""
     pairs = ((key, item) for key, value in options.items() for item in (value if isinstance(value, list) else [value]))
-    return " ".join(key if value is True else f"{key}={value}" for key, value in pairs)
+    return " ".join(key if value is True else f"{key}={str(value).lower()}" for key, value in pairs)
 
 
 def c_cache(library: ctypes.CDLL) -> Iterator[str]:
     case = CASES["groups"]
-    inputs = [(GOLDEN / case["model"] / "registered.obr").read_bytes(), (GOLDEN / case["proof"]).read_bytes(), b""]
+    inputs = [(GOLDEN / case["model"] / "registered.obr").read_bytes(), (GOLDEN / case["proof"]).read_bytes(), b"strict=false"]
     library.obelysk_cache_new.restype = ctypes.c_void_p
     cache = ctypes.c_void_p(library.obelysk_cache_new(ctypes.c_size_t(CACHE_BYTES)))
     for state in ("empty", "filled"):
@@ -178,7 +180,7 @@ def c_library() -> Iterator[str]:
         verdict = call_c(library, "obelysk_verify_with_options", registration, proof, options.encode())
         model = call_c(library, "obelysk_model", registration)
         result: dict[str, Any] = {"verify_with_options": verdict}
-        if not options and "texts" not in case:
+        if options == "strict=false" and "texts" not in case:
             result |= {"model": model, "inspect": call_c(library, "obelysk_inspect", proof)}
             for function in ("verify", "verify_hidden", "verify_with_draws", "verify_hidden_with_draws"):
                 result[function] = {"digest": call_c(library, f"obelysk_{function}", registration, proof).get("digest")}

@@ -151,7 +151,7 @@ def parent_cases(step: Vector, parent: Checkpoint) -> Iterator[Case]:
     own = step.chain[-1].checkpoint
     yield step.variant("no checkpoint", NEEDS_CHECKPOINT, proof)
     yield step.variant("its own checkpoint", NEEDS_CHECKPOINT, proof, own)
-    yield step.variant("a weak parent", rejected("the parent has only"), proof, replace(parent, security_thousandths=95_999))
+    yield step.variant("a weak parent", Verdict(Outcome.BAD_CHECKPOINT), proof, replace(parent, security_thousandths=95_999))
     weaker = replace(parent, security_thousandths=96_500)
     yield step.variant("a weaker parent among others", valid({"security_bits": 96.5}), proof, own, weaker)
 

@@ -14,7 +14,7 @@ from verifier.primitives.integers import u32
 from .cases import GOLDEN, Case, Kind, parse_header
 from .compressed import MODELS
 from .damage import overwrite
-from .verdicts import Outcome, Verdict, check_compressed, check_proof, reference_verdict, run
+from .verdicts import ALLOW, Outcome, Verdict, check_compressed, check_proof, reference_verdict, run
 
 FOLDER = GOLDEN / "reference-4"
 # The command takes choices only with the model's tokenizer.
@@ -35,7 +35,7 @@ class PaddedCase(Case):
 
     def verdicts(self, obelysk: Path) -> tuple[Verdict, Verdict]:
         files = self.registration, self.proof
-        arguments = ["verify", "proof.obk", "--model", str(MODEL), "--json", "--home", "home"]
+        arguments = ["verify", "proof.obk", "--model", str(MODEL), ALLOW, "--json", "--home", "home"]
         arguments += ["--choices-file", str(FOLDER / "choices.jsonl")]
         keys = ("model_id", "digest", "ids", "sequences")
         if self.key_list is None:

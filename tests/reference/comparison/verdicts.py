@@ -30,6 +30,8 @@ TIMEOUT_SECONDS = 120
 DECIMALS = 6
 SAVED_CHECKPOINT = "saved.obc"
 
+# Only the validity of a proof is compared.
+ALLOW = "--allow=unchecked_weights,unchecked_scale,unchecked_files,unchecked_end,hidden_prompt"
 Report = dict[str, object]  # with the keys of `obelysk verify --json` and of the example `verify_lists`
 
 
@@ -141,7 +143,7 @@ def rounded(text: str) -> Report:
 
 def command_verdict(obelysk: Path, registration: bytes, proof: bytes, checkpoints: tuple[bytes, ...]) -> Verdict:
     # `--sampled` admits any seed, so that only validity decides.
-    arguments = ["verify", "proof.obk", "--model", "./registered.obr", "--sampled", "--json", "--home", "home"]
+    arguments = ["verify", "proof.obk", "--model", "./registered.obr", "--sampled", ALLOW, "--json", "--home", "home"]
     keys: tuple[str, ...] = ("model_id", "digest", "ids", "sequences", "sampling", "security_bits")
     files = {f"{i}.obc": checkpoint for i, checkpoint in enumerate(checkpoints)}
     for name in files:
@@ -155,8 +157,8 @@ def command_verdict(obelysk: Path, registration: bytes, proof: bytes, checkpoint
 def compressed_verdict(obelysk: Path, registration: bytes, proof: bytes, key: int, *, is_sampled: bool) -> Verdict:
     # The command refuses `--sampled` for an encoder.
     policy = ["--sampled"] if is_sampled else []
-    arguments = ["verify", "proof.obk", "--model", "./registered.obr", "--key", hex(key), *policy, "--json", "--home", "home"]
-    return run(obelysk, arguments, registration, proof, ("model_id", "digest", "ids", "sequences", "key"))
+    arguments = ["verify", "proof.obk", "--model", "./registered.obr", "--key", hex(key), ALLOW, "--json", "--home", "home"]
+    return run(obelysk, [*arguments, *policy], registration, proof, ("model_id", "digest", "ids", "sequences", "key"))
 
 
 def example_verdict(obelysk: Path, registration: bytes, proof: bytes, *, only_inputs: bool) -> Verdict:

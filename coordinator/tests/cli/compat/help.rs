@@ -88,9 +88,10 @@ fn has_hidden_flag(line: &str) -> bool {
     line.split(' ').any(|word| HIDDEN_FLAGS.contains(&word))
 }
 
-/// Returns the lines of the snapshot.
+/// Returns the spellings that the manual documents, but help does not list.
 fn released_lines() -> BTreeSet<String> {
-    let snapshot = std::fs::read_to_string(super::snapshot_path(SNAPSHOT)).expect("a snapshot");
+    let snapshot =
+        std::fs::read_to_string(super::snapshot_path("unlisted.txt")).expect("a snapshot");
     snapshot.lines().map(str::to_owned).collect()
 }
 

@@ -148,9 +148,9 @@ impl Session {
     }
 
     fn command(&self, line: &str) -> std::process::Command {
-        let mut command = self.sandbox.command(&["--json"]);
+        let words: Vec<_> = ["--json"].into_iter().chain(line.split(' ')).collect();
+        let mut command = self.sandbox.command(&words);
         command
-            .args(line.split(' '))
             .env("NO_PROXY", "127.0.0.1")
             .env("OBELYSK_WALLET_PASSWORD", PASSWORD);
         command

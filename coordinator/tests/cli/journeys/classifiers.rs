@@ -73,6 +73,7 @@ fn a_label_is_shown_only_for_the_proved_texts_and_the_registered_head() {
         .prove(&model.pair_input("Café?", "no").unwrap())
         .unwrap();
     let verified = Verifier::new(&model)
+        .allow(obelysk_sdk::WarningCode::ALL)
         .text_pair("Café?", "no")
         .verify(&proof)
         .unwrap();
@@ -155,6 +156,7 @@ fn a_cluster_gives_a_client_without_weights_the_proof_of_one_process() {
     assert!(client.home.read("p.obk") == std::fs::read(format!("{GOLDEN}/proof.obk")).unwrap());
     let golden = Model::open(GOLDEN).unwrap();
     let verified = Verifier::new(&golden)
+        .allow(obelysk_sdk::WarningCode::ALL)
         .verify(client.home.read("p.obk"))
         .unwrap();
     let score = proved["classification"]["scores"][0].as_f64().unwrap();
@@ -232,7 +234,9 @@ fn responses_verify_and_pass_an_audit_unless_they_are_changed() {
     let request = with(&search, json!({ "truncate_prompt_tokens": 4 }));
     let mut response = saved[0]["response"].clone();
     let id = Model::open(home.path("home/models/tiny")).unwrap().id();
-    let verifier = ResponseVerifier::new(id).server(&format!("http://{}/v1", server.address));
+    let verifier = ResponseVerifier::new(id)
+        .strict(obelysk_sdk::WarningCode::ALL)
+        .server(&format!("http://{}/v1", server.address));
     assert!(
         verifier
             .verify(request.to_string(), response.to_string())
@@ -292,7 +296,9 @@ fn assert_only_this_response_verifies(
         .path("home/models")
         .join(request["model"].as_str().unwrap());
     let id = Model::open(&folder).unwrap().id();
-    let downloading = ResponseVerifier::new(id).server(&format!("http://{}/v1", server.address));
+    let downloading = ResponseVerifier::new(id)
+        .strict(obelysk_sdk::WarningCode::ALL)
+        .server(&format!("http://{}/v1", server.address));
     downloading
         .verify(request.to_string(), response.to_string())
         .unwrap();
@@ -300,7 +306,9 @@ fn assert_only_this_response_verifies(
         let outcome = verifier.verify(request.to_string(), response.to_string());
         matches!(outcome, Err(ResponseError::Rejected(_)))
     };
-    let mut verifier = ResponseVerifier::new(id).files(folder);
+    let mut verifier = ResponseVerifier::new(id)
+        .strict(obelysk_sdk::WarningCode::ALL)
+        .files(folder);
     for (index, proof) in response["obelysk"]["proofs"]
         .as_array()
         .unwrap()

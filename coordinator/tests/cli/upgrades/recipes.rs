@@ -160,7 +160,8 @@ fn the_recipes_that_verifiers_use_give_the_released_ids() {
     // Qwen3 needs layer features, so the older recipe gives it int8 weights.
     for family in [Family::Gpt2, Family::Qwen3] {
         for release in [OLD, NEW] {
-            let folder = register_with_recipe(&checkpoint(family), release);
+            let home = checkpoint(family);
+            let folder = register_with_recipe(&home, release);
             let id = hex::encode(ModelFolder::open_any(&folder).unwrap().id);
             assert_eq!(
                 released()[format!("toy {family:?}")][release]["model_id"],

@@ -1,7 +1,7 @@
 //! Reads the options of verifying a proof together with its texts, from one JSON object.
 
 use super::RequestError;
-use crate::options::proof_policy;
+use crate::policy::proof_policy;
 use obelysk_protocol::circuit::decoding::DecodingOption;
 use obelysk_response::texts::{Expected, ExpectedPrompt};
 use obelysk_response::warnings::WarningPolicy;

@@ -371,10 +371,10 @@ impl Fields {
         // A temperature is stored in thousandths, so a smaller one asks for the greedy answer.
         let is_positive = |it: f64| (it * f64::from(TEMPERATURE_PARTS)).round() > 0.0;
         let wants_sampling = is_sampled || temperature.is_some_and(is_positive);
-        let has_effect = |name: &String| {
+        let has_effect = |name: &&String| {
             Parameter::named(name).is_none_or(|it| !matches!(it.fallback, Fallback::Drop))
         };
-        let mut needed: Vec<String> = self.ignored.iter().cloned().filter(has_effect).collect();
+        let mut needed: Vec<String> = self.ignored.iter().filter(has_effect).cloned().collect();
         let mut names = self.ignored;
         for (name, value) in self.values {
             let fallback = match Parameter::named(&name) {

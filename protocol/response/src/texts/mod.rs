@@ -173,7 +173,7 @@ impl<P> Expected<P> {
         }
         let tokens = sequence.completion.len();
         Some(format!(
-            "the prover chose where to cut the answer off, after {tokens} tokens: if that was your \
+            "the prover chose where to cut the answer off, at token {tokens}: if that was your \
              limit, give {option} {tokens}"
         ))
     }

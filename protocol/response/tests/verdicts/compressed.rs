@@ -8,8 +8,7 @@ use obelysk_gates::compressed::{KeyList, PADDED_DERIVATION, VerificationKey};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_response::verify::download::{Downloader, TimeLimit};
 use obelysk_response::verify::{
-    Download, Evidence, Exchange, KEY_LIST_FILE, Mismatch, ResponseError, ResponseOptions,
-    VerifiedResponse,
+    Download, Evidence, Exchange, KEY_LIST_FILE, Mismatch, ResponseError, VerifiedResponse,
 };
 use serde_json::{Value, json};
 use std::time::Duration;

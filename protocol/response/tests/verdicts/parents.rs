@@ -5,8 +5,7 @@ use crate::golden::with_warnings;
 use crate::golden::{FOLDER, read, with};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_response::verify::{
-    Download, Evidence, Exchange, Mismatch, Progress, ResponseError, ResponseOptions,
-    VerifiedResponse,
+    Download, Evidence, Exchange, Mismatch, Progress, ResponseError, VerifiedResponse,
 };
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

@@ -6,7 +6,7 @@ use crate::golden::{
     verify_with, with,
 };
 use obelysk_response::received::event_data;
-use obelysk_response::verify::{Mismatch, ResponseError, ResponseOptions};
+use obelysk_response::verify::{Mismatch, ResponseError};
 use serde_json::{Value, json};
 
 #[track_caller]

@@ -7,7 +7,7 @@ use crate::golden::{
 };
 use obelysk_response::receipt::{Api, Receipt, verify_receipt};
 use obelysk_response::reply::{ApiWriter, Terms, VerifierLevel, translate};
-use obelysk_response::verify::{Mismatch, ResponseError, ResponseOptions};
+use obelysk_response::verify::{Mismatch, ResponseError};
 use serde_json::{Value, json};
 use std::sync::LazyLock;
 

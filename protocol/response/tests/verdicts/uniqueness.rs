@@ -4,7 +4,7 @@
 use crate::golden::with_warnings;
 use crate::golden::{chunk, chunks, named_stream, read, stream, verify_with, with};
 use obelysk_response::reply::{Api, translate};
-use obelysk_response::verify::{Mismatch, ResponseError, ResponseOptions, VerifiedMessage};
+use obelysk_response::verify::{Mismatch, ResponseError, VerifiedMessage};
 use obelysk_response::warnings::{WarningCode, WarningPolicy};
 use serde_json::{Value, json};
 

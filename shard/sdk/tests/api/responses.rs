@@ -2,7 +2,8 @@
 //! the table of verdicts.
 
 use obelysk_sdk::{
-    Mismatch, Model, ModelId, ResponseError, ResponseOptions, ResponseVerifier, verify_response,
+    Mismatch, Model, ModelId, ResponseError, ResponseOptions, ResponseVerifier, WarningCode,
+    verify_response,
 };
 use obelysk_test_support::http::{MockServer, Request, Response};
 use std::io::Write as _;
@@ -19,6 +20,13 @@ fn model_id() -> ModelId {
     Model::open(GOLDEN).unwrap().id()
 }
 
+/// The golden response's prompt has the time at which it was answered.
+fn dated_verifier(server: &str) -> ResponseVerifier {
+    ResponseVerifier::new(model_id())
+        .strict(&[WarningCode::SERVER_TIME])
+        .server(server)
+}
+
 fn file_of(request: &Request) -> &str {
     let path = request.target.split('?').next().unwrap();
     let name = path.rsplit('/').next().unwrap();
@@ -29,7 +37,6 @@ fn file_of(request: &Request) -> &str {
     }
 }
 
-/// The response's prompt has the time at which it was answered.
 #[test]
 fn a_response_verifies_on_a_later_day_and_a_changed_one_is_rejected() {
     let server = MockServer::start(|request| match file_of(request) {
@@ -38,8 +45,14 @@ fn a_response_verifies_on_a_later_day_and_a_changed_one_is_rejected() {
         name => Response::new(200, golden(name)),
     });
     let response = String::from_utf8(golden("response.json")).unwrap();
-    let verify =
-        |body: &str| verify_response(golden("request.json"), body, model_id(), &server.url());
+    let refused = verify_response(golden("request.json"), &response, model_id(), &server.url());
+    assert!(
+        refused
+            .unwrap_err()
+            .to_string()
+            .contains("allow server_time")
+    );
+    let verify = |body: &str| dated_verifier(&server.url()).verify(golden("request.json"), body);
     let verified = verify(&response).unwrap();
     assert!(verified.unverified.contains(&"created".to_owned()));
     assert!(verified.warnings.concat().contains("puts the time"));
@@ -53,6 +66,7 @@ fn a_response_verifies_on_a_later_day_and_a_changed_one_is_rejected() {
 #[test]
 fn later_options_remove_neither_strictness_nor_the_log_key() {
     let verifier = ResponseVerifier::new(model_id())
+        .strict(WarningCode::ALL)
         .files(GOLDEN)
         .proof(golden("proof.obk"));
     let verify = |verifier: ResponseVerifier| {
@@ -111,6 +125,7 @@ fn error_of(fault: Fault, file: &'static str, timeout: Duration) -> String {
     let mut options = ResponseOptions::default();
     options.max_bytes = 8 << 20;
     let verifier = ResponseVerifier::new(model_id())
+        .strict(WarningCode::ALL)
         .server(&server.url())
         .api_key("key")
         .options(options)
@@ -133,14 +148,8 @@ fn a_verifier_waits_through_a_restart_but_not_for_a_wrong_address() {
         };
         stream.write_all(&response.to_bytes())
     });
-    let verify = |url: &str| {
-        verify_response(
-            golden("request.json"),
-            golden("response.json"),
-            model_id(),
-            url,
-        )
-    };
+    let verify =
+        |url: &str| dated_verifier(url).verify(golden("request.json"), golden("response.json"));
     verify(&server.url()).unwrap();
     let closed = std::net::TcpListener::bind("127.0.0.1:0")
         .unwrap()

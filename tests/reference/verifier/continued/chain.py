@@ -9,7 +9,7 @@ from ..inputs.reader import Reader
 from ..inputs.registration import Registration
 from ..outcomes import NeedsCheckpoint, require
 from ..protocol.proof import Proof, read_groups
-from ..protocol.security import MIN_SECURITY_BITS, check_security_level
+from ..protocol.security import check_security_level
 from ..token_lists.results import SequenceResult, result_of
 from .checkpoint import Checkpoint
 from .link import Link, Role, check_parent
@@ -46,7 +46,6 @@ def read_chain(reader: Reader, registration: Registration, checkpoints: list[Che
         if parent:
             bits = min(bits, parent.security_thousandths / 1000)
             thousandths = min(thousandths, parent.security_thousandths)
-            require(bits >= MIN_SECURITY_BITS, f"the parent has only {bits:.3f} bits of security")
         prompt_slot = proof.rows.slots.positions[0] if proof.rows.slots else None
         checkpoint = Checkpoint(registration.model_id, link.text[:-1], link.state_roots, thousandths, prompt_slot)
         chain.append(ChainEntry(link, proof, bits, checkpoint))

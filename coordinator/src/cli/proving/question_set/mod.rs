@@ -16,7 +16,7 @@ use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, read_bounded, write_private};
 use crate::cli::common::output::{Out, hex};
 use obelysk_runtime::models::model_files::ModelFiles;
-use obelysk_sdk::{Model, Verifier, WarningCode, Warnings};
+use obelysk_sdk::{Model, Verifier, WarningCode, WarningPolicy, Warnings};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
@@ -130,7 +130,9 @@ pub fn verify(out: &Out, home: &Home, args: &VerifyArgs, batch: &Path) -> Result
     }
     results.warnings.append(&warnings);
     let warnings = &results.warnings;
-    let refused = super::strict::check(args.warnings.policy().for_proof(false), warnings).err();
+    // Scores are what `--batch` asks for.
+    let allowed = [&args.warnings.allow[..], &[WarningCode::SCORED_TEXT]].concat();
+    let refused = super::strict::check(WarningPolicy::strict(&allowed), warnings).err();
     if let Some(reason) = reason.or(refused.map(|refused| refused.to_string())) {
         out.json(&json!({ "accepted": false, "reason": reason, "model_id": hex(&folder.id), "warnings": warnings.texts(), "warning_codes": warnings.codes() }));
         out.verdict(false, "rejected", format_args!(": {reason}"));

@@ -43,6 +43,8 @@ const RECEIPT_FILE: &str = "chain_receipt.json";
 const AGGREGATED_MODE: &str = "2";
 /// The proof mode for hidden weights.
 const HIDDEN_MODE: &str = "1";
+/// The warnings about the model and the answers' lengths. A run is its own prover and chose both.
+const OWN_CHOICES: &str = "unchecked_weights,unchecked_files,unchecked_end,early_cutoff";
 
 /// Number of tokens for which `model validate` estimates resource use.
 const ESTIMATE_TOKENS: u32 = 128;
@@ -721,13 +723,12 @@ impl<'a> Run<'a> {
         let prompts = self.path(PROMPT_IDS_FILE);
         let completions = self.path(COMPLETION_IDS_FILE);
         let mut line = to_args(&[&"verify", &proof, &"--model", &self.model.name]);
+        line.extend(to_args(&[&"--allow", &OWN_CHOICES]));
         if let Some(flag) = self.text_flag() {
             line.push(flag);
         } else {
             line.extend(to_args(&[&"--prompt-ids", &prompts]));
             line.extend(to_args(&[&"--completion-ids", &completions]));
-            // This run has chosen the length of its own answers.
-            line.extend(to_args(&[&"--allow", &"early_cutoff"]));
             line.extend(self.saved_sampling_flags()?);
         }
         let output = self.run_subcommand(Step::Verify, &line)?;

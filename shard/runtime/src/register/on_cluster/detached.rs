@@ -99,7 +99,7 @@ pub fn run_detached(
     let options = spec.options.replace(true);
     register_on_cluster(
         host,
-        &home,
+        home,
         Some(extension),
         &spec.source,
         &spec.name,
