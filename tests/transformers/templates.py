@@ -9,7 +9,7 @@ from case import CHATS, EVERY_MESSAGE, Case, Request, chat
 from variants import CONFIG, POCKET
 
 # These print a message only if it is a list of parts, so transformers silently leaves out a plain text.
-ONLY_PARTS = ("idefics2", "idefics3", "llava_next")
+ONLY_PARTS = ("idefics2", "idefics3", "llava_next", "smolvlm")
 # One template a line, which prints the expressions between the semicolons. `s` is the text of the last message.
 EXPRESSIONS = r"""
 tools is none ; documents is none ; tools is defined ; add_generation_prompt ; bos_token ; eos_token ; unk_token is defined
