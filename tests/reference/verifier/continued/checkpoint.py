@@ -6,13 +6,13 @@ from functools import cached_property
 from ..inputs.reader import Reader
 from ..primitives.integers import u32, u64
 from ..primitives.transcript import Transcript
-from ..protocol.security import MIN_SECURITY_BITS
 
 MAGIC = b"OBKK"
 FORMAT = 1
 HYBRID_FORMAT = 2
 SLOT_ROWS = 64  # a slot's position is a multiple of this
 MAX_TEXT_ROWS = 32_768
+MIN_SECURITY_THOUSANDTHS = 96_000
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ def read_checkpoint(reader: Reader) -> Checkpoint:
     )
     if (slot := checkpoint.prompt_slot) is not None:
         reader.require(slot % SLOT_ROWS == 0 and slot <= len(checkpoint.ids), "the prompt slot is at no chunk of the text")
-    reader.require(checkpoint.security_thousandths >= 1000 * MIN_SECURITY_BITS, "the security level is too low")
+    reader.require(checkpoint.security_thousandths >= MIN_SECURITY_THOUSANDTHS, "the security level is too low")
     reader.require(reader.take("id", 32) == checkpoint.id, "the id does not match the contents")
     reader.require(reader.remaining == 0, "trailing bytes")
     return checkpoint
