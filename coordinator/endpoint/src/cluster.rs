@@ -126,10 +126,15 @@ impl ClusterCompleter {
                     id,
                     last,
                     out_of_range,
+                    wrapped,
                     ..
                 } => {
                     if out_of_range {
                         let _ = events.send(Ok(Event::OutOfRange));
+                    }
+                    if wrapped {
+                        // Nothing is read after an error.
+                        let _ = events.send(Err(ApiError::wraparound()));
                     }
                     let end = if end_tokens.contains(&id) {
                         Some(Finish::Stop)

@@ -47,6 +47,13 @@ impl ApiError {
         }
     }
 
+    /// Creates the error of an answer in which a value wrapped around. A retry would fail too.
+    pub(crate) fn wraparound() -> Self {
+        let message = "a value of the model wrapped around on this text, so its answer would be wrong. Change the \
+                       prompt, or have the model registered again with a calibration.txt that resembles it";
+        Self::new(StatusCode::BAD_REQUEST, "out_of_range", message)
+    }
+
     /// Appends a sentence to the message.
     pub(crate) fn with_note(mut self, note: &str) -> Self {
         self.message = format!("{}. {note}", self.message.trim_end_matches('.'));

@@ -104,11 +104,12 @@ impl Runner {
                 let busy_gpus = own.gpus.as_ref().map_or(0, GpuStage::busy_gpus);
                 let time = PassTime::new(timer.spent(), output.stage_time * busy_gpus);
                 record_pass(time);
-                let first_row = |chunk: &Chunk| {
-                    let row = own.stage.first_out_of_range(chunk.sequence)?;
-                    Some((chunk.sequence, row))
-                };
-                let out_of_range = chunks.iter().filter_map(first_row).collect();
+                let (mut out_of_range, mut wrapped) = (BTreeMap::new(), BTreeMap::new());
+                for chunk in &chunks {
+                    let rows = own.stage.overflows(chunk.sequence);
+                    out_of_range.extend(rows.any.map(|row| (chunk.sequence, row)));
+                    wrapped.extend(rows.wrapped.map(|row| (chunk.sequence, row)));
+                }
                 self.stages.insert(own);
                 self.outbox.send(
                     FromNode::Output {
@@ -117,6 +118,7 @@ impl Runner {
                         scored: output.scored,
                         time: Some(time),
                         out_of_range,
+                        wrapped,
                     },
                     to_payload(&output.values),
                 );

@@ -171,9 +171,10 @@ fn only_sequences_with_a_value_out_of_range_are_marked() {
         let sequences: Vec<usize> = prompts.iter().map(&mut join).collect();
         generator.step(&model.weights).unwrap();
         let finish = |&sequence: &usize| {
-            let is_marked = generator.is_out_of_range(sequence);
+            let overflows = generator.overflows(sequence);
             generator.leave(sequence);
-            is_marked
+            assert_eq!(overflows.wrapped, None);
+            overflows.any.is_some()
         };
         sequences.iter().map(finish).collect::<Vec<bool>>()
     };
@@ -189,7 +190,7 @@ fn only_sequences_with_a_value_out_of_range_are_marked() {
         stage
             .run(descriptor, &model.weights, &chunks, &|| ())
             .unwrap();
-        stage.first_out_of_range(0)
+        stage.overflows(0).any
     };
     assert_eq!(feed(&mut stage, 0, &[1, 2, LARGE as i32]), Some(2));
     for (rows, expected) in [(2, None), (3, Some(2))] {
@@ -197,7 +198,7 @@ fn only_sequences_with_a_value_out_of_range_are_marked() {
         stage
             .fork(descriptor, &model.weights, from, 1, &|| ())
             .unwrap();
-        assert_eq!(stage.first_out_of_range(1), expected);
+        assert_eq!(stage.overflows(1).any, expected);
     }
     assert_eq!(feed(&mut stage, 2, &[3]), None);
 }

@@ -355,6 +355,18 @@ pub enum RequestError {
     /// An encoder was asked to generate.
     #[error("this model is an encoder and cannot generate completions: give --text instead")]
     NotADecoder,
+    /// The integer model's answer to a prompt says nothing about the float model's.
+    #[error(
+        "a value of the model wrapped around on prompt {} of {count}, so its answer would be wrong. Change the \
+         prompt, or register the model again with a calibration.txt that resembles it",
+        index + 1
+    )]
+    Wraparound {
+        /// The prompt's index.
+        index: usize,
+        /// The number of prompts.
+        count: usize,
+    },
     /// A decoder was asked to embed a text.
     #[error("this model is a decoder: give --prompt instead of --text")]
     NotAnEncoder,

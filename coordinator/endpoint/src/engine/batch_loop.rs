@@ -280,11 +280,16 @@ impl BatchLoop<'_> {
         } else {
             (last || *remaining == 0).then_some(Finish::Length)
         };
-        if self.generator.is_out_of_range(sequence) {
+        let overflows = self.generator.overflows(sequence);
+        if overflows.any.is_some() {
             let _ = completion.events.send(Ok(Event::OutOfRange));
         }
-        let sent = completion.events.send(Ok(Event::Token(Token { id, end })));
-        if sent.is_err() || end.is_some() {
+        let event = match overflows.wrapped {
+            Some(_) => Err(ApiError::wraparound()),
+            None => Ok(Event::Token(Token { id, end })),
+        };
+        let is_over = event.is_err() || end.is_some();
+        if completion.events.send(event).is_err() || is_over {
             self.running.remove(&sequence);
             self.generator.leave(sequence);
         } else if let Some(channels) = &mut completion.masks {

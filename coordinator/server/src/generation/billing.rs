@@ -223,6 +223,7 @@ mod tests {
                 last: false,
                 speculated: false,
                 out_of_range: false,
+                wrapped: false,
             };
             total.add(&meter.count(&token).unwrap());
         }

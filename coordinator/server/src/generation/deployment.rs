@@ -196,6 +196,7 @@ impl Deployment {
                 scored,
                 time,
                 out_of_range,
+                wrapped,
                 ..
             } => {
                 if let Some(sent) = self.sent_passes.remove(&(id, pass)) {
@@ -216,7 +217,7 @@ impl Deployment {
                 else {
                     return;
                 };
-                replica.note_out_of_range(&out_of_range);
+                replica.note_out_of_range(&out_of_range, &wrapped);
                 replica
                     .handle_output(id, pass, payload, scored)
                     .map_err(|error| error.to_string())
@@ -278,6 +279,7 @@ impl Deployment {
                 is_last: last,
                 speculated,
                 out_of_range,
+                wrapped,
             } => {
                 self.layout.note_token();
                 self.extend_draft(sequence, id, last);
@@ -287,6 +289,7 @@ impl Deployment {
                     last,
                     speculated,
                     out_of_range,
+                    wrapped,
                 });
             }
             PipelineOutput::Scored {

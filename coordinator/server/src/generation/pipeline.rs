@@ -73,6 +73,8 @@ pub(super) enum PipelineOutput {
         speculated: bool,
         /// Whether a stage has wrapped or clipped a value in a row before the token.
         out_of_range: bool,
+        /// Whether it has wrapped one.
+        wrapped: bool,
     },
     Scored {
         sequence: u64,
@@ -129,6 +131,8 @@ struct Sequence {
     is_repeat: bool,
     /// The first row that a stage has reported as out of range since the last token.
     first_out_of_range: Option<usize>,
+    /// The same for wrapped values alone.
+    first_wrapped: Option<usize>,
     outputs: Outputs,
 }
 
@@ -328,6 +332,7 @@ impl Pipeline {
                 is_draft: false,
                 is_repeat,
                 first_out_of_range: None,
+                first_wrapped: None,
                 outputs: Outputs::default(),
             },
         );
@@ -630,12 +635,19 @@ impl Pipeline {
         }
     }
 
-    /// Records a stage's report of each sequence's first row with a value out of range.
-    pub(super) fn note_out_of_range(&mut self, rows: &BTreeMap<u64, usize>) {
-        for (number, &row) in rows {
+    /// Records a stage's report of each sequence's first row with a value out of range, and with a
+    /// wrapped one.
+    pub(super) fn note_out_of_range(
+        &mut self,
+        rows: &BTreeMap<u64, usize>,
+        wrapped: &BTreeMap<u64, usize>,
+    ) {
+        let earliest =
+            |first: Option<usize>, row: Option<&usize>| first.iter().chain(row).min().copied();
+        for (number, row) in rows {
             if let Some(sequence) = self.sequences.get_mut(number) {
-                let first = sequence.first_out_of_range.get_or_insert(row);
-                *first = row.min(*first);
+                sequence.first_out_of_range = earliest(sequence.first_out_of_range, Some(row));
+                sequence.first_wrapped = earliest(sequence.first_wrapped, wrapped.get(number));
             }
         }
     }
@@ -837,6 +849,7 @@ impl Pipeline {
         sequence.drafter.record(draft.len(), accepted);
         // The row may be that of a rejected draft. Any other is reported again with the next pass.
         let first_out_of_range = sequence.first_out_of_range.take_if(|_| !chosen.is_empty());
+        let first_wrapped = sequence.first_wrapped.take_if(|_| !chosen.is_empty());
         for (i, &id) in chosen.iter().take(accepted + 1).enumerate() {
             sequence.sent_rows = sequence.tokens.len();
             sequence.done_rows = sequence.tokens.len();
@@ -858,6 +871,7 @@ impl Pipeline {
                 is_last,
                 speculated: i > 0,
                 out_of_range: first_out_of_range.is_some_and(|row| row < sequence.done_rows),
+                wrapped: first_wrapped.is_some_and(|row| row < sequence.done_rows),
             });
             if is_last {
                 self.cancel(number);

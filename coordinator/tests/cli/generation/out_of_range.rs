@@ -1,33 +1,48 @@
-//! Tests that a value outside the calibrated range marks its answer, wherever that is generated.
+//! Tests that a value outside the calibrated range marks its answer or fails it, wherever that is generated.
 
 use super::{Cluster, SETTINGS, registrar_home};
 use crate::endpoint::{Server, download};
 use crate::seeds::copy_private_folder;
 use crate::toy::TestHome;
 use obelysk_model::{StoredModel, WeightSource as _, store, toy};
-use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use serde_json::{Value, json};
 
 const METRIC: &str = r#"obelysk_serve_out_of_range_answers_total{model_name="tiny"}"#;
 
-/// Registers the shared model again as `tiny`, with a first layer that clips its activations.
 fn clipping_home() -> TestHome {
+    changed_home(|model| {
+        let layer = &mut model.layers[0];
+        // As in a real table, no negative activation is as large as the limit.
+        let limit = 1 - layer.activation_table().iter().min().unwrap();
+        toy::clip_activation(layer, limit);
+    })
+}
+
+fn wrapping_home() -> TestHome {
+    changed_home(|model| {
+        // With a bias at the stream's limit, every positive value wraps around.
+        let output = &mut model.layers[0].o;
+        let limit = (1 << (model.stream_log - 1)) - 1;
+        output.bias = vec![limit << output.shift; model.width as usize];
+    })
+}
+
+/// Registers the shared model again as `tiny`, with a changed first layer.
+fn changed_home(change: fn(&mut Int16Model)) -> TestHome {
     let home = registrar_home();
-    let source = home.path("clipping");
+    let source = home.path("changed");
     copy_private_folder(&home.path("home/models/tiny"), &source);
     let model = StoredModel::open(&source, 0).unwrap();
     let Descriptor::Language(mut descriptor) = model.descriptor().clone() else {
         unreachable!()
     };
-    // As in a real table, no negative activation is as large as the limit.
-    let layer = &mut descriptor.layers[0];
-    let limit = 1 - layer.activation_table().iter().min().unwrap();
-    toy::clip_activation(layer, limit);
+    change(&mut descriptor);
     store::write_descriptor(&source, &Descriptor::Language(descriptor)).unwrap();
     home.run(&[
         "model",
         "register",
-        "clipping",
+        "changed",
         "--name",
         "tiny",
         "--replace",
@@ -92,6 +107,39 @@ fn a_marked_response_verifies_strictly_and_others_have_no_mark() {
 
     let response = server.post("/v1/completions", &[], &request()).json();
     assert_eq!(response["obelysk"]["out_of_range"], true);
+}
+
+#[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+fn a_wraparound_fails_the_answer_in_one_process_and_on_nodes() {
+    let home = wrapping_home();
+    let generate = ["generate", "--prompt", "Hi", "--max-tokens", "2"];
+    let mut cluster = Cluster::start(SETTINGS);
+    cluster.push_model(&home);
+    cluster.add_node(TestHome::empty());
+    cluster.wait_for_placement(1);
+    let prove = [
+        "prove", "--prompt", "Hi", "--model", "tiny", "--out", "p.obk",
+    ];
+    for output in [
+        home.run(&[&generate[..], &["--model", "tiny"]].concat()),
+        home.run(&prove),
+        cluster.run(&generate),
+    ] {
+        assert!(
+            output
+                .expect(2)
+                .stderr
+                .contains("wrapped around on prompt 1 of 1")
+        );
+    }
+    assert!(!home.path("p.obk").exists());
+    for server in [Server::start(&home, &[]), cluster.serve(&[])] {
+        let response = server.post("/v1/completions", &[], &request());
+        assert_eq!(response.status, 400, "{}", response.body);
+        assert_eq!(response.json()["error"]["code"], "out_of_range");
+        assert_counts(&server, 1);
+    }
 }
 
 #[test]

@@ -57,6 +57,10 @@ pub struct Prompt {
     #[doc(hidden)]
     #[serde(skip)]
     pub is_out_of_range: bool,
+    /// Whether a token so far followed a [wraparound](Update::Token::wrapped). Only the client keeps it.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub has_wrapped: bool,
     /// What to measure, if the completion is given instead of generated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scoring: Option<Scoring>,
@@ -91,6 +95,7 @@ impl Prompt {
             sampling: sampling.map(Into::into),
             finished: max_tokens == 0,
             is_out_of_range: false,
+            has_wrapped: false,
             scoring: None,
             is_masked: false,
             decoding_words: None,
@@ -272,6 +277,9 @@ pub enum Update {
         /// Whether a value left the model's calibrated range in the text before this token.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         out_of_range: bool,
+        /// Whether such a value wrapped around, so that the token says nothing about the float model's.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        wrapped: bool,
     },
     /// A prompt starts from rows that the nodes already have. Only a prompt with a
     /// [scope](Prompt::cache_scope) gets this.
@@ -435,6 +443,7 @@ async fn stream_completions(
                 id,
                 last,
                 out_of_range,
+                wrapped,
                 ..
             } => {
                 let is_allowed = sent_mask.take().is_none_or(|mask| mask.allows(*id));
@@ -451,6 +460,7 @@ async fn stream_completions(
                 prompt.completion.push(*id);
                 prompt.finished = *last;
                 prompt.is_out_of_range |= *out_of_range;
+                prompt.has_wrapped |= *wrapped;
             }
             Update::Scored { prompt, part } => {
                 let text = request.prompts.get_mut(*prompt).ok_or_else(|| {

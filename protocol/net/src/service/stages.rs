@@ -465,6 +465,9 @@ pub enum FromNode {
         /// such row. Earlier releases do not report it.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         out_of_range: BTreeMap<u64, usize>,
+        /// The same for wrapped values alone, which releases before 0.3.0 do not report.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        wrapped: BTreeMap<u64, usize>,
     },
     /// A [`ToNode::Rerun`] has ended. The payload is its result.
     Rerun {

@@ -52,6 +52,7 @@ fn headers_match_golden_bytes() {
             last: true,
             speculated: false,
             out_of_range: false,
+            wrapped: false,
         },
     );
     assert_matches_next_line(
@@ -204,6 +205,7 @@ fn headers_match_golden_bytes() {
                 gpu_us: 3,
             }),
             out_of_range: std::collections::BTreeMap::new(),
+            wrapped: std::collections::BTreeMap::new(),
         },
     ] {
         assert_matches_next_line(lines, &frame);

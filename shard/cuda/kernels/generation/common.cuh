@@ -77,8 +77,8 @@ __device__ __forceinline__ u32 soft_cap(const CapPoint* cap, u32 score) {
     return nearest.value + nearest.slope * (score - (point << CAP_STEP_LOG));
 }
 
-// Records that a value of a row has left its calibrated range. `overflow` starts as 0, and ends as
-// the complement of the first layer in which that happened to a token.
-__device__ __forceinline__ void report_overflow(const Row* row, u32 layer, u32* overflow) {
-    if (!row->is_padding) atomicMax(overflow, ~layer);
+// Records that a value of a row has left its calibrated range. Each row's `overflow` starts as 0,
+// and ends as the complement of the first layer in which that happened to its token.
+__device__ __forceinline__ void report_overflow(const Row* rows, u32 row, u32 layer, u32* overflow) {
+    if (!rows[row].is_padding) atomicMax(overflow + row, ~layer);
 }

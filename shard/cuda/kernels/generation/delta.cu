@@ -124,7 +124,7 @@ extern "C" __global__ void convolve_heads(const Row* rows, const Run* runs, u32 
             if (s == 0) group.inputs(run.rows, slot)[channel] = (short)x;
         }
         activated = functions[convolution.silu + function_row(sum, convolution.shift, wrapped)];
-        if (wrapped) report_overflow(rows + row, layer, overflow);
+        if (wrapped) report_overflow(rows, row, layer, overflow);
     }
     u64 row_group = (u64)row * groups + group.index;
     if (part >= 2) {
@@ -342,7 +342,7 @@ extern "C" __global__ void run_delta_rule(const Row* rows, const Run* runs, u32 
             chunk.advance(wrapped);
         }
         // A sequence's rows in a pass are either all padding or none.
-        if (wrapped) report_overflow(rows + run.first_row, layer, overflow);
+        if (wrapped) report_overflow(rows, run.first_row, layer, overflow);
     }
 }
 
@@ -361,7 +361,7 @@ extern "C" __global__ void gate_mix(const u32* mix, const u32* low_mix, u32 mix_
     i32 gated = 0;
     if (k < inputs) {
         i32 gate = activation[round_accumulator(gates[(u64)row * inputs + k], 0) + 32768];
-        if (is_clipped((u32)gate, clipped)) report_overflow(rows + row, layer, overflow);
+        if (is_clipped((u32)gate, clipped)) report_overflow(rows, row, layer, overflow);
         gated = scaled(gate, round_mix(mix, low_mix, (u64)row * mix_width + sources[k], shift), gate_shift);
     }
     put_limbs(digits, stride, row, k, gated, low_bits);

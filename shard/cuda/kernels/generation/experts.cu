@@ -111,7 +111,7 @@ extern "C" __global__ void activate_experts(const u32* acc, const u32* bias, con
         i32 gate = round_accumulator(acc[0], bias[0]), up = round_accumulator(acc[inner], bias[inner]);
         if (scales_input) gate = round_accumulator((u32)(route.weight * gate), 0);
         u32 f = (u32)activation[gate + 32768];
-        if (is_clipped(f, clipped)) report_overflow(rows + index / active, layer, overflow);
+        if (is_clipped(f, clipped)) report_overflow(rows, index / active, layer, overflow);
         i32 weighted = coarsen((u32)(route.weight * min(max(up, (i32)min_up), (i32)max_up)), 15 - WEIGHTED_FRACTION_LOG);
         u32 whole = (u32)(weighted >> WEIGHTED_FRACTION_LOG), fraction = (u32)weighted % (1u << WEIGHTED_FRACTION_LOG);
         v = coarsen(f * whole + (u32)coarsen(f, WEIGHTED_FRACTION_LOG) * fraction, shift);

@@ -74,7 +74,7 @@ extern "C" __global__ void normalise_branch(const u32* bias, u32 low_bits, u32 s
         squares += square(v);
         low[c] = (u32)v;
     }
-    if (wrapped) report_overflow(rows + blockIdx.x, layer, overflow);
+    if (wrapped) report_overflow(rows, blockIdx.x, layer, overflow);
     i64 mantissa = norm_mantissa(squares, eps, reciprocals);
 #pragma unroll 1
     for (u32 c = threadIdx.x; c < width; c += blockDim.x) {

@@ -161,7 +161,7 @@ extern "C" __global__ void add_and_normalise(const i32* x, u32 stream_shift, con
     Addition addition{x + first, acc + 2 * first, acc + 2 * first + width, bias, stream_shift, low_bits, shift, stream_log};
     u32 wrapped = 0;
     u64 squares = width % 4 == 0 ? add_row<true>(addition, width, out + first, wrapped) : add_row<false>(addition, width, out + first, wrapped);
-    if (wrapped) report_overflow(rows + blockIdx.x, layer, overflow);
+    if (wrapped) report_overflow(rows, blockIdx.x, layer, overflow);
     if (!digits) return;
     if (width % 4 == 0) write_normalised<true>(out + first, squares, eps, reciprocals, width, stride, digits);
     else write_normalised<false>(out + first, squares, eps, reciprocals, width, stride, digits);
@@ -193,7 +193,7 @@ extern "C" __global__ void activate(const u32* acc, const u32* bias, const i32* 
     if (k < ffn) {
         const u32* gate = acc + ((u64)row * ffn << is_gated) + k;
         v = activation[round_accumulator(gate[0], bias[k]) + 32768];
-        if (is_clipped((u32)v, clipped)) report_overflow(rows + row, layer, overflow);
+        if (is_clipped((u32)v, clipped)) report_overflow(rows, row, layer, overflow);
         if (is_gated) v = coarsen((u32)v * (u32)round_accumulator(gate[ffn], 0), shift);
     }
     put_limbs(digits, stride, row, k, v, low_bits);

@@ -8,8 +8,9 @@ use super::gpu::Buffer;
 use super::kernels::PAGE_POSITIONS;
 use super::layout::{Offsets, layers_of, stride};
 use super::rank::Caches;
-use super::{overflow, state};
+use super::state;
 use bytemuck::{Pod, Zeroable};
+use obelysk_model::infer::int16::accelerator::Overflow;
 use obelysk_model::infer::int16::accelerator::{CacheId, Row, TokenRequest};
 use obelysk_model::infer::int16::decode::rotations_of;
 use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, LayerParams};
@@ -166,7 +167,7 @@ pub(super) struct InputLayout<'a> {
     pub noise: usize,
     /// A flag for each request. It is not part of the shape, so one graph serves any mix of them.
     pub wants_logits: usize,
-    /// The [reports of overflows](overflow), with which the outputs begin.
+    /// The [reports of overflows](super::overflow), with which the outputs begin.
     pub overflows: usize,
     /// For each request, a 64-bit value whose low word becomes the token.
     pub best_tokens: usize,
@@ -203,7 +204,7 @@ impl<'a> InputLayout<'a> {
             requested_rows: offsets.add::<u32>(shape.requests),
             noise: offsets.add::<[u32; 6]>(shape.requests),
             wants_logits: offsets.add::<u32>(shape.requests),
-            overflows: offsets.add::<u32>(overflow::KINDS.len()),
+            overflows: offsets.add::<u32>(Overflow::ALL.len() * shape.rows),
             best_tokens: offsets.add::<u64>(shape.requests),
             input_norm: has_norm.then(|| offsets.add::<i16>(shape.rows * stride(width))),
             bytes: offsets.bytes,

@@ -4,11 +4,10 @@
 use super::gpu::Buffer;
 use super::inputs::{InputLayout, PartialPass};
 use super::layout::stride;
-use super::overflow::KINDS;
 use super::state;
 use super::workspace::Workspace;
 use crate::DeviceError;
-use obelysk_model::infer::int16::accelerator::StateReceiver;
+use obelysk_model::infer::int16::accelerator::{Overflow, StateReceiver};
 use obelysk_protocol::circuit::descriptor::Int16Model;
 
 /// What a pass returns from one GPU.
@@ -41,12 +40,15 @@ const fn word(inputs: &InputLayout<'_>, offset: usize) -> usize {
     (offset - inputs.overflows) / size_of::<i32>()
 }
 
-/// Returns the report of each kind of overflow that names the earliest layer.
-pub(super) fn overflows(outputs: &[Outputs]) -> [i32; KINDS.len()] {
-    std::array::from_fn(|kind| {
-        let reports = outputs.iter().map(|gpu| gpu.words[kind].cast_unsigned());
-        reports.max().unwrap_or(0).cast_signed()
-    })
+/// Returns the report that names the earliest layer, for each kind of overflow and each row.
+pub(super) fn overflows(inputs: &InputLayout<'_>, outputs: &[Outputs]) -> Vec<u32> {
+    let earliest = |word: usize| {
+        let reports = outputs.iter().map(|gpu| gpu.words[word].cast_unsigned());
+        reports.max().unwrap_or(0)
+    };
+    (0..Overflow::ALL.len() * inputs.shape.rows)
+        .map(earliest)
+        .collect()
 }
 
 /// Returns each request's best token among those of all GPUs, in the order of `choose_tokens`.

@@ -19,7 +19,7 @@ use super::weights::SegmentLayout;
 use super::workspace::Workspace;
 use crate::DeviceError;
 use obelysk_model::infer::decoder::Source;
-use obelysk_model::infer::int16::accelerator::{CacheId, GenerationError, StateReceiver};
+use obelysk_model::infer::int16::accelerator::{CacheId, GenerationError, Overflow, StateReceiver};
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -216,7 +216,7 @@ impl Part {
         source: &dyn Source,
         pass: &PartialPass<'_>,
         progress: &dyn Fn(),
-        on_out_of_range: &dyn Fn(),
+        on_out_of_range: &dyn Fn(usize, Overflow),
         receiver: &mut dyn StateReceiver,
     ) -> Result<PartOutput<'_>, GenerationError> {
         let head = model.layers.len() + 1;
@@ -270,7 +270,11 @@ impl Part {
             self.record_length(row.cache, row.position as usize + 1);
         }
         self.recurrent.finish(records);
-        overflow::warn(model, &outputs::overflows(&downloads), on_out_of_range);
+        overflow::warn(
+            model,
+            &outputs::overflows(&inputs, &downloads),
+            on_out_of_range,
+        );
         if has_head {
             return Ok(PartOutput {
                 values: outputs::tokens_and_logits(&inputs, pass, &downloads),

@@ -144,7 +144,8 @@ impl Launcher<'_> {
 
     /// Returns the address at which kernels report one kind of overflow.
     pub fn overflow(&self, kind: Overflow) -> Address {
-        self.at(self.workspace.inputs.overflows + overflow::offset(kind))
+        let inputs = self.workspace.inputs;
+        self.at(inputs.overflows + overflow::offset(kind, inputs.shape.rows))
     }
 
     /// Returns the address of the norm that layer `index` reads.

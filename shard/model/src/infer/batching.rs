@@ -6,7 +6,7 @@
 //! context length.
 
 use super::InferError;
-use super::int16::accelerator::{GenerationError, Offload};
+use super::int16::accelerator::{GenerationError, Offload, OverflowRows};
 use super::int16::logits::{self, Choice};
 use super::offloaded::OffloadedSequences;
 use super::prefix_cache::{CacheScope, PrefixCache, kv_bytes_per_token};
@@ -18,7 +18,7 @@ use obelysk_protocol::circuit::decoding::{Chooser, Decoding, DecodingError};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::circuit::lists::{TokenMask, Truncation};
 use obelysk_protocol::circuit::sampling::{Noise, Sampling};
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of rows (tokens) per step. This bounds the memory used to prefill long prompts
@@ -337,11 +337,11 @@ impl<'d> BatchGenerator<'d> {
         Ok(())
     }
 
-    /// Returns whether a value has left its calibrated range in one of a sequence's tokens so far,
+    /// Returns where values have left their calibrated range in a sequence's tokens so far,
     /// including those from the prefix cache. Its answer may then differ from the float model's.
     #[doc(hidden)]
-    pub fn is_out_of_range(&mut self, sequence: usize) -> bool {
-        self.session.sequences().is_out_of_range(sequence)
+    pub fn overflows(&mut self, sequence: usize) -> OverflowRows {
+        self.session.sequences().overflows(sequence)
     }
 
     /// Removes a sequence. Its index may be reused.
@@ -442,17 +442,14 @@ impl<'d> BatchGenerator<'d> {
             && !offloaded.is_on_cpu
         {
             let choices = choices(&self.choosers, &self.masks, tokens, &positions, output_rows);
-            let is_out_of_range = Cell::new(false);
-            let mark = || is_out_of_range.set(true);
+            let overflows = RefCell::new(Vec::new());
+            let mark = |row, kind| overflows.borrow_mut().push((row, kind));
             let outcome = offloaded.step(source, tokens, &positions, output_rows, &choices, &mark);
             let error = match outcome {
                 Ok(ids) => {
-                    // An accelerator does not say which row it was, so all count as affected.
-                    if is_out_of_range.get() {
+                    for (row, kind) in overflows.into_inner() {
                         let sequences = self.session.sequences();
-                        for (token, &position) in tokens.iter().zip(&positions) {
-                            sequences.mark_out_of_range(token.sequence, position);
-                        }
+                        sequences.mark_overflow(tokens[row].sequence, positions[row], kind);
                     }
                     self.session.sequences().advance_lengths(tokens);
                     return Ok(ids);

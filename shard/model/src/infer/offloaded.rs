@@ -2,7 +2,7 @@
 //! each sequence's tokens so that the CPU can take over.
 
 use super::int16::accelerator::{
-    AcceleratorCache, GenerationError, Offload, Pass, PassOutput, Row,
+    AcceleratorCache, GenerationError, Offload, Overflow, Pass, PassOutput, Row,
 };
 use super::int16::logits::{self, Choice};
 use super::sequences::InputToken;
@@ -81,7 +81,7 @@ impl<'d> OffloadedSequences<'d> {
         positions: &[u32],
         output_rows: &[u32],
         choices: &[Choice<'_>],
-        on_out_of_range: &dyn Fn(),
+        on_out_of_range: &dyn Fn(usize, Overflow),
     ) -> Result<Vec<u32>, GenerationError> {
         let rows: Vec<Row> = tokens
             .iter()

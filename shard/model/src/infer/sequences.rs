@@ -1,6 +1,7 @@
 //! Tracks the active sequences of a generation session, with their lengths and KV caches, and
 //! enforces the model's limits on them. Int8 and int16 decoders share this code.
 
+use super::int16::accelerator::{Overflow, OverflowRows};
 use super::int16::delta::RecurrentCache;
 use super::{InferError, check_vocabulary};
 use std::collections::BTreeMap;
@@ -62,8 +63,8 @@ pub(super) struct Sequences {
     recurrent: Vec<Vec<RecurrentCache>>,
     /// The empty KV cache that a new sequence starts with in each layer.
     empty_cache: Vec<KvHeadCache>,
-    /// The first position at which a value left its calibrated range, for each sequence that has one.
-    first_out_of_range: BTreeMap<usize, u32>,
+    /// The positions at which values left their calibrated range, by sequence.
+    overflows: BTreeMap<usize, OverflowRows>,
 }
 
 impl Sequences {
@@ -76,7 +77,7 @@ impl Sequences {
             caches: vec![vec![empty_cache.clone(); count]; limits.layers],
             recurrent: vec![vec![RecurrentCache::default(); count]; limits.layers],
             empty_cache,
-            first_out_of_range: BTreeMap::new(),
+            overflows: BTreeMap::new(),
         }
     }
 
@@ -99,7 +100,7 @@ impl Sequences {
     pub fn leave(&mut self, sequence: usize) {
         if let Some(length) = self.lengths.get_mut(sequence) {
             *length = None;
-            self.first_out_of_range.remove(&sequence);
+            self.overflows.remove(&sequence);
             self.caches
                 .iter_mut()
                 .for_each(|layer| layer[sequence].clone_from(&self.empty_cache));
@@ -129,20 +130,21 @@ impl Sequences {
             layer[to] = heads.map(|head| head.prefix(positions, length)).collect();
         }
         self.lengths[to] = Some(positions);
-        let first = self.first_out_of_range.get(&from).copied();
-        if let Some(position) = first.filter(|&first| (first as usize) < positions) {
-            self.mark_out_of_range(to, position);
-        }
+        self.overflows
+            .insert(to, self.overflows(from).within(positions));
     }
 
-    /// Records that a value left its calibrated range. Call it in the order of positions.
-    pub fn mark_out_of_range(&mut self, sequence: usize, position: u32) {
-        self.first_out_of_range.entry(sequence).or_insert(position);
+    /// Records that a value left its calibrated range.
+    pub fn mark_overflow(&mut self, sequence: usize, position: u32, kind: Overflow) {
+        self.overflows
+            .entry(sequence)
+            .or_default()
+            .mark(position as usize, kind);
     }
 
-    /// Returns whether a value has left its calibrated range at any position of a sequence.
-    pub fn is_out_of_range(&self, sequence: usize) -> bool {
-        self.first_out_of_range.contains_key(&sequence)
+    /// Returns where values have left their calibrated range in a sequence.
+    pub fn overflows(&self, sequence: usize) -> OverflowRows {
+        self.overflows.get(&sequence).copied().unwrap_or_default()
     }
 
     /// Frees the room that a sequence's KV caches have for further tokens.

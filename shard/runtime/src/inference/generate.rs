@@ -56,6 +56,7 @@ pub struct Completions {
 struct Completion {
     ids: Vec<u32>,
     is_out_of_range: bool,
+    has_wrapped: bool,
 }
 
 impl From<RemotePrompt> for Completion {
@@ -63,6 +64,7 @@ impl From<RemotePrompt> for Completion {
         Self {
             ids: prompt.completion,
             is_out_of_range: prompt.is_out_of_range,
+            has_wrapped: prompt.has_wrapped,
         }
     }
 }
@@ -144,6 +146,13 @@ pub fn complete_all(
             });
         bar.finish();
         outcome?;
+    }
+    if let Some(index) = completions.iter().position(|it| it.has_wrapped) {
+        return Err(RequestError::Wraparound {
+            index,
+            count: prompts.len(),
+        }
+        .into());
     }
     let mut tokens = Tokens::default();
     let out_of_range: Vec<bool> = completions.iter().map(|it| it.is_out_of_range).collect();
@@ -303,9 +312,11 @@ fn complete(
         for next in generator.try_step(weights)? {
             let completion = &mut completions[next.sequence];
             completion.ids.push(next.id);
-            completion.is_out_of_range |= generator.is_out_of_range(next.sequence);
+            let overflows = generator.overflows(next.sequence);
+            completion.is_out_of_range = overflows.any.is_some();
+            completion.has_wrapped = overflows.wrapped.is_some();
             let is_full = next.last || completion.ids.len() >= prompts[next.sequence].max_tokens;
-            if is_full || eos.contains(&next.id) {
+            if is_full || completion.has_wrapped || eos.contains(&next.id) {
                 generator.leave(next.sequence);
             } else {
                 continuing.push(next.sequence);

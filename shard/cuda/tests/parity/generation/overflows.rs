@@ -86,12 +86,22 @@ fn assert_warns(features: &LayerFeatures, change: fn(&mut Int16Layer), expected:
             stage
                 .try_run(descriptor, &model.weights, &chunks, &|| ())
                 .unwrap();
-            assert_eq!(stage.first_out_of_range(0), expected.map(|_| 0));
+            let mut on_cpu = Stage::new(descriptor, 0..3).unwrap();
+            on_cpu
+                .run(descriptor, &model.weights, &chunks, &|| ())
+                .unwrap();
+            assert_eq!(stage.overflows(0), on_cpu.overflows(0));
+            assert_eq!(stage.overflows(0).any.is_some(), expected.is_some());
         } else {
             let mut batch = BatchGenerator::with_offload(&model.descriptor, offload).unwrap();
             batch.join(&[3, 1, 4]).unwrap();
             batch.try_step(&model.weights).unwrap();
-            assert_eq!(batch.is_out_of_range(0), expected.is_some());
+            let overflows = batch.overflows(0);
+            assert_eq!(overflows.any.is_some(), expected.is_some());
+            assert_eq!(
+                overflows.wrapped.is_some(),
+                expected.is_some_and(|text| text.contains("wrapped"))
+            );
         }
         let mut warnings = std::mem::take(&mut *WARNINGS.lock().unwrap());
         warnings.retain(|text| text.contains(&name));
@@ -121,6 +131,32 @@ fn assert_recurrence_warns() {
         text.starts_with("layer 0 of \"overflows-hybrid\"") && text.contains("the recurrence")
     };
     assert!(WARNINGS.lock().unwrap().iter().any(is_expected));
+}
+
+#[test]
+fn a_wraparound_marks_no_other_sequence_of_its_pass() {
+    let Some(host) = devices::host() else { return };
+    let mut model = toy::int16(&llama());
+    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+        unreachable!("the toy is an int16 decoder");
+    };
+    // With a bias near the stream's limit, the wraparound depends on the token.
+    let output = &mut descriptor.layers.last_mut().unwrap().down;
+    output.bias = vec![0; descriptor.width as usize];
+    output.bias[0] = ((1 << (descriptor.stream_log - 1)) - 1) << output.shift;
+    let gpus = [unchecked(host)];
+    let offload = Offload::required(whole_model(&gpus, &model));
+    let [on_gpu, on_cpu] = [Some(offload), None].map(|offload| {
+        let mut batch = BatchGenerator::with_offload(&model.descriptor, offload).unwrap();
+        let sequences: Vec<_> = (1..9).map(|id| batch.join(&[id]).unwrap()).collect();
+        batch.try_step(&model.weights).unwrap();
+        Vec::from_iter(sequences.into_iter().map(|it| batch.overflows(it).wrapped))
+    });
+    assert_eq!(on_gpu, on_cpu);
+    assert!(
+        on_cpu.contains(&None) && on_cpu.contains(&Some(0)),
+        "{on_cpu:?}"
+    );
 }
 
 #[test]

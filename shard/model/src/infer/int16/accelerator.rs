@@ -17,7 +17,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-pub use super::range::{Overflow, RangeMonitor};
+pub use super::range::{Overflow, OverflowRows, RangeMonitor};
 
 /// The reason why an accelerator failed. Its message states the cause and the remedy.
 pub type AcceleratorError = Arc<dyn Error + Send + Sync>;
@@ -104,9 +104,9 @@ pub struct Pass<'a> {
     pub source: &'a dyn Source,
     /// Called after each layer.
     pub progress: &'a dyn Fn(),
-    /// Called if a value of some row has left its calibrated range.
+    /// Called with the index of each row in which a value has left its calibrated range.
     #[doc(hidden)]
-    pub on_out_of_range: &'a dyn Fn(),
+    pub on_out_of_range: &'a dyn Fn(usize, Overflow),
 }
 
 /// Receives the hidden states of a pass, so that they are copied once, to where they stay.

@@ -36,7 +36,7 @@ use obelysk_protocol::circuit::descriptor::{
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
 use obelysk_protocol::circuit::sampling::Noise;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicU8;
 
 /// Smallest number of multiplications worth a separate task. Less work than this is faster than
 /// handing it to another thread.
@@ -114,9 +114,9 @@ impl<'d> Session<'d> {
             let caches = self.sequences.all_layer_caches(layer);
             pass.run_layer(layer, &spec, &weights, caches, &mut x);
         }
-        for row in pass.rows_out_of_range() {
+        for (row, kind) in pass.overflows() {
             self.sequences
-                .mark_out_of_range(tokens[row].sequence, positions[row]);
+                .mark_overflow(tokens[row].sequence, positions[row], kind);
         }
         self.sequences.advance_lengths(tokens);
         Ok(x)
@@ -306,8 +306,8 @@ pub(super) struct ForwardPass<'a> {
     rotations: BTreeMap<Vec<u64>, Vec<[i32; 2]>>,
     rotary_positions: &'a [u32],
     product_cache: CacheAccess<'a>,
-    /// For each row, whether one of its values has left the calibrated range.
-    is_out_of_range: Vec<AtomicBool>,
+    /// For each row, the kinds of its values that have left the calibrated range.
+    overflow_flags: Vec<AtomicU8>,
 }
 
 /// The description and weights of the layer that a pass is running.
@@ -338,13 +338,14 @@ impl<'a> ForwardPass<'a> {
             rotations: BTreeMap::new(),
             rotary_positions,
             product_cache: CacheAccess::of(source),
-            is_out_of_range: tokens.iter().map(|_| AtomicBool::new(false)).collect(),
+            overflow_flags: tokens.iter().map(|_| AtomicU8::new(0)).collect(),
         }
     }
 
     /// Returns the rows in which a layer has wrapped or clipped a value.
-    pub(super) fn rows_out_of_range(&self) -> impl Iterator<Item = usize> {
-        (0..self.tokens.len()).filter(|&row| self.is_out_of_range[row].load(Ordering::Relaxed))
+    pub(super) fn overflows(&self) -> impl Iterator<Item = (usize, Overflow)> {
+        let rows = self.overflow_flags.iter().enumerate();
+        rows.flat_map(|(row, flags)| Overflow::in_flags(flags).map(move |kind| (row, kind)))
     }
 
     /// Applies layer `index`, whose shapes must have been checked, to the hidden state `x` in
@@ -368,7 +369,7 @@ impl<'a> ForwardPass<'a> {
             matrices: LayerMatrices::new(descriptor, &descriptor.layers[index], &weights.matrices),
             products: self.product_cache.segment(index + 1, &weights.matrices),
             hidden_biases: &weights.biases,
-            monitor: RangeMonitor::new(descriptor, index, spec).marking(&self.is_out_of_range),
+            monitor: RangeMonitor::new(descriptor, index, spec).marking(&self.overflow_flags),
         };
         let width = descriptor.width as usize;
         let mut u = if spec.shares_norm() {

@@ -222,7 +222,7 @@ fn run_head(
         output: PassOutput::Tokens(requests),
         source,
         progress: &|| (),
-        on_out_of_range: &|| (),
+        on_out_of_range: &|_, _| (),
     })
 }
 

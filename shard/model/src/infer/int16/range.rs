@@ -2,13 +2,13 @@
 //!
 //! The integer function is defined, and provable, for every input: the residual stream wraps around
 //! and a clamped activation table clips. Either makes it differ from the float model, so the fast
-//! executors report it, and generation marks the rows that it affects. Padding rows affect no token
-//! and are ignored.
+//! executors report it, and generation marks the rows that it affects. Its callers fail an answer
+//! after a wraparound. Padding rows affect no token and are ignored.
 
 use super::forward::wrap_stream;
 use obelysk_protocol::circuit::descriptor::{Int16Model, LayerParams};
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 /// Number of warnings that are remembered, so that they are not repeated. Each model has at most
@@ -33,6 +33,56 @@ pub enum Overflow {
     Activation,
     /// A convolution, a gate, an update, the state or the output of a delta slice.
     Recurrence,
+}
+
+impl Overflow {
+    /// All kinds.
+    pub const ALL: [Self; 4] = [
+        Self::Activation,
+        Self::Branch,
+        Self::Stream,
+        Self::Recurrence,
+    ];
+
+    /// Returns the kinds that a row's flags have recorded.
+    pub(super) fn in_flags(flags: &AtomicU8) -> impl Iterator<Item = Self> {
+        let bits = flags.load(Ordering::Relaxed);
+        Self::ALL
+            .into_iter()
+            .filter(move |kind| bits & kind.bit() != 0)
+    }
+
+    const fn bit(self) -> u8 {
+        1 << self as u8
+    }
+}
+
+/// The first rows of a sequence in which values have left their calibrated range.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OverflowRows {
+    /// The first with any overflow.
+    pub any: Option<usize>,
+    /// The first with a wraparound. A clipped value stays near the true one, but a wrapped one does not.
+    pub wrapped: Option<usize>,
+}
+
+impl OverflowRows {
+    pub(crate) fn mark(&mut self, row: usize, kind: Overflow) {
+        let earliest = |first: Option<usize>| Some(first.map_or(row, |first| first.min(row)));
+        self.any = earliest(self.any);
+        if kind != Overflow::Activation {
+            self.wrapped = earliest(self.wrapped);
+        }
+    }
+
+    /// Returns the marks of the sequence's first `rows` rows.
+    pub(crate) fn within(self, rows: usize) -> Self {
+        Self {
+            any: self.any.filter(|&row| row < rows),
+            wrapped: self.wrapped.filter(|&row| row < rows),
+        }
+    }
 }
 
 /// The first overflow of one kind in a model.
@@ -61,8 +111,8 @@ pub struct RangeMonitor<'a> {
     layer: usize,
     /// The value at which the activation table is clamped, if it is.
     clamp: Option<i32>,
-    /// A flag for each watched row, which every warning sets. It is empty outside generation.
-    flags: &'a [AtomicBool],
+    /// The flags of each watched row, in which every warning sets its kind. It is empty outside generation.
+    flags: &'a [AtomicU8],
 }
 
 impl<'a> RangeMonitor<'a> {
@@ -78,7 +128,7 @@ impl<'a> RangeMonitor<'a> {
     }
 
     /// Makes every warning set these flags, of which there is one for each row of a pass.
-    pub(super) fn marking(self, flags: &'a [AtomicBool]) -> Self {
+    pub(super) fn marking(self, flags: &'a [AtomicU8]) -> Self {
         Self { flags, ..self }
     }
 
@@ -139,7 +189,7 @@ impl<'a> RangeMonitor<'a> {
     #[cold]
     pub fn warn(&self, overflow: Overflow) {
         for flag in self.flags {
-            flag.store(true, Ordering::Relaxed);
+            flag.fetch_or(overflow.bit(), Ordering::Relaxed);
         }
         let model = &self.descriptor.name;
         let mut warnings = WARNINGS.lock().unwrap_or_else(PoisonError::into_inner);

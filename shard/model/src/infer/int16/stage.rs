@@ -15,7 +15,8 @@ use super::super::sequences::{InputToken, KvHeadCache, LayerCaches};
 use super::super::source::{Repeated, Source};
 use super::super::{InferError, check_size, check_vocabulary};
 use super::accelerator::{
-    Accelerator, AcceleratorCache, GenerationError, Offload, Pass, PassOutput, Row, StateReceiver,
+    Accelerator, AcceleratorCache, GenerationError, Offload, Overflow, OverflowRows, Pass,
+    PassOutput, Row, StateReceiver,
 };
 use super::decode::ForwardPass;
 use super::delta::RecurrentCache;
@@ -30,7 +31,7 @@ use obelysk_protocol::circuit::lists::{SequenceLists, TokenMask};
 use obelysk_protocol::circuit::sampling::NoiseSource;
 use saved_values::SavedValues;
 use std::borrow::Cow;
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -174,16 +175,10 @@ struct SequenceState {
     recurrent: Vec<RecurrentCache>,
     /// The KV cache on the accelerator. If it exists, those on the CPU are empty.
     accelerator_cache: Option<AcceleratorCache>,
-    /// The first row in which a value has left its calibrated range.
-    first_out_of_range: Option<usize>,
+    overflows: OverflowRows,
 }
 
 impl SequenceState {
-    fn mark_out_of_range(&mut self, row: usize) {
-        let first = self.first_out_of_range.get_or_insert(row);
-        *first = row.min(*first);
-    }
-
     const fn is_padding(&self) -> bool {
         self.padding_after.is_some()
     }
@@ -307,12 +302,12 @@ impl Stage {
         self.sequence_with_prefix(prefix).is_ok()
     }
 
-    /// Returns the first row of a sequence in which a value of this stage has left its calibrated
-    /// range.
+    /// Returns where values of this stage have left their calibrated range in a sequence.
     #[doc(hidden)]
     #[must_use]
-    pub fn first_out_of_range(&self, sequence: u64) -> Option<usize> {
-        self.sequences.get(&sequence)?.first_out_of_range
+    pub fn overflows(&self, sequence: u64) -> OverflowRows {
+        let state = self.sequences.get(&sequence);
+        state.map(|state| state.overflows).unwrap_or_default()
     }
 
     /// Frees a sequence's KV cache and saved rows.
@@ -482,7 +477,7 @@ impl Stage {
             cache: vec![vec![KvHeadCache::default(); descriptor.kv_heads as usize]; layers],
             recurrent: vec![RecurrentCache::default(); layers],
             accelerator_cache: self.active_offload().map(Offload::new_cache),
-            first_out_of_range: None,
+            overflows: OverflowRows::default(),
         }
     }
 
@@ -497,7 +492,7 @@ impl Stage {
         let mut state = self.copy_of(descriptor, source, prefix, progress)?;
         state.rows = 0;
         state.padding_after = Some(prefix);
-        state.first_out_of_range = None;
+        state.overflows = OverflowRows::default();
         state.boundaries.fill(SavedValues::default());
         Ok(state)
     }
@@ -524,7 +519,7 @@ impl Stage {
         let original = self.sequence_with_prefix(prefix)?;
         let mut state = self.new_sequence(descriptor);
         state.rows = self.resumable(original, prefix.rows);
-        state.first_out_of_range = original.first_out_of_range.filter(|&row| row < prefix.rows);
+        state.overflows = original.overflows.within(prefix.rows);
         for (copy, saved) in state.boundaries.iter_mut().zip(&original.boundaries) {
             copy.clone_from(saved);
             copy.truncate(saved.len() / original.rows.max(1) * state.rows);
@@ -607,7 +602,7 @@ impl Stage {
         state.rows = resumable
             .checked_sub(state.cache_offset())
             .ok_or(lacks_rows)?;
-        state.first_out_of_range.take_if(|row| *row >= valid_rows);
+        state.overflows = state.overflows.within(valid_rows);
         for (i, boundary) in state.boundaries.iter_mut().enumerate() {
             let rows = if i == 0 { valid_rows } else { state.rows };
             boundary.truncate(rows * row_width(descriptor, self.segments.start + i));
@@ -712,7 +707,7 @@ impl Stage {
             batch.save(&x, segment + 1 - self.segments.start, states);
             progress();
         }
-        batch.mark_out_of_range(pass.rows_out_of_range(), states);
+        batch.mark_overflows(pass.overflows(), states);
         Ok(())
     }
 
@@ -881,7 +876,7 @@ impl Batch {
             })
         };
         let rows: Result<Vec<Row>, InferError> = self.tokens.iter().enumerate().map(row).collect();
-        let is_out_of_range = Cell::new(false);
+        let overflows = RefCell::new(Vec::new());
         let pass = Pass {
             segments: segments.clone(),
             rows: &rows?,
@@ -889,7 +884,7 @@ impl Batch {
             output: PassOutput::Rows,
             source,
             progress,
-            on_out_of_range: &|| is_out_of_range.set(true),
+            on_out_of_range: &|row, kind| overflows.borrow_mut().push((row, kind)),
         };
         let mut saver = RowSaver {
             batch: self,
@@ -899,18 +894,20 @@ impl Batch {
             received: 0,
         };
         accelerator.run_into(&pass, &mut saver)?;
-        // An accelerator does not say which row it was, so all count as affected.
-        if is_out_of_range.get() {
-            self.mark_out_of_range(0..self.tokens.len(), states);
-        }
+        self.mark_overflows(overflows.into_inner(), states);
         Ok(())
     }
 
     /// Records in their sequences that these rows of the batch have left the calibrated range.
-    fn mark_out_of_range(&self, rows: impl Iterator<Item = usize>, states: &mut [SequenceState]) {
-        for row in rows {
+    fn mark_overflows(
+        &self,
+        rows: impl IntoIterator<Item = (usize, Overflow)>,
+        states: &mut [SequenceState],
+    ) {
+        for (row, kind) in rows {
             let state = &mut states[self.tokens[row].sequence];
-            state.mark_out_of_range(self.positions[row] as usize - state.cache_offset());
+            let own_row = self.positions[row] as usize - state.cache_offset();
+            state.overflows.mark(own_row, kind);
         }
     }
 
