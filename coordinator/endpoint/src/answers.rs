@@ -416,6 +416,7 @@ impl Generation {
                 .limit
                 .for_decoding(&self.decoding)
                 .answer_tokens(prompt_tokens, self.max_tokens),
+            end_tokens: self.decoding.ends.ids(&model.about.ends),
             cache_scope: completer.cache_scope(&self.options.requester.scope),
         };
         let mut events = completer.stream(request, masks);

@@ -41,16 +41,10 @@ impl ClusterGeneration {
 
     /// Returns a completer if the model generates on the cluster. It runs at most `max_running`
     /// completions at a time.
-    pub(crate) fn completer(
-        &self,
-        model: Digest,
-        end_tokens: &[u32],
-        max_running: usize,
-    ) -> Option<ClusterCompleter> {
+    pub(crate) fn completer(&self, model: Digest, max_running: usize) -> Option<ClusterCompleter> {
         self.models.contains(&model).then(|| ClusterCompleter {
             dialer: self.dialer.clone(),
             model,
-            end_tokens: end_tokens.to_vec(),
             draft: self.draft.clone(),
             slots: Arc::new(Semaphore::new(max_running.min(Semaphore::MAX_PERMITS))),
         })
@@ -62,7 +56,6 @@ impl ClusterGeneration {
 pub(crate) struct ClusterCompleter {
     dialer: Dialer,
     model: Digest,
-    end_tokens: Vec<u32>,
     draft: DraftSource,
     slots: Arc<Semaphore>,
 }
@@ -108,13 +101,12 @@ impl ClusterCompleter {
         masks: Option<MaskSource>,
         events: Events,
     ) {
-        let max_tokens = request.max_tokens.max(1);
+        let (max_tokens, end_tokens) = (request.max_tokens.max(1), request.end_tokens);
         let mut prompt = Prompt::with_decoding(request.prompt, max_tokens, &request.decoding);
         prompt.cache_scope = request.cache_scope.map(Id);
         let Self {
             mut dialer,
             model,
-            end_tokens,
             draft,
             slots,
         } = self.clone();

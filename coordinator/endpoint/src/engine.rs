@@ -74,6 +74,8 @@ pub(crate) struct CompletionRequest {
     /// Anything but a temperature and a seed requires [`Completer::is_own_engine`].
     pub decoding: Decoding,
     pub max_tokens: usize,
+    /// Others than the model's own require [`Completer::is_own_engine`].
+    pub end_tokens: Vec<u32>,
     /// From [`Completer::cache_scope`].
     pub cache_scope: Option<CacheScope>,
 }

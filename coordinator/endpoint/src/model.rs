@@ -85,15 +85,14 @@ impl Model {
         placement: Placement<'_>,
     ) -> Self {
         let id = served.registered.id();
-        let cluster = (placement.clusters.iter())
-            .find_map(|cluster| cluster.completer(id, &served.ends, max_running));
+        let cluster =
+            (placement.clusters.iter()).find_map(|cluster| cluster.completer(id, max_running));
         let location = match (placement.upstream, cluster) {
             (Some(upstream), cluster) => Some(Location::Upstream { upstream, cluster }),
             (None, Some(cluster)) => Some(Location::Cluster(cluster)),
             (None, None) => served.registered.descriptor.generates().then(|| {
                 Location::thread(LocalGeneration {
                     weights: served.weights.clone(),
-                    end_tokens: served.ends.clone(),
                     max_running,
                     prefix_cache_bytes: placement.prefix_cache_bytes,
                 })
@@ -146,6 +145,10 @@ impl Model {
             logit_fraction,
             can_truncate: is_own_engine,
             can_compose: is_own_engine && supports_decoding(registered),
+            can_limit_tokens: self
+                .completer
+                .as_ref()
+                .is_some_and(Completer::is_own_engine),
             default_sampling: None,
             can_score: completer.is_some()
                 && int16_model.is_some_and(|model| check_logprobs(model).is_ok()),

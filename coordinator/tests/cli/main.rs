@@ -103,6 +103,7 @@ mod strict;
 mod structured;
 mod teams;
 mod text_files;
+mod token_limits;
 mod token_options;
 mod toy;
 mod transport;

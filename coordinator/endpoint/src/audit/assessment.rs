@@ -14,6 +14,7 @@ use crate::log::{Body, Kind, Line};
 use crate::receipt::ClientReceipts;
 use crate::seed::SeedKey;
 use obelysk_response::reply::Dialect;
+use obelysk_response::reply::EndTokens;
 use obelysk_response::schema::Constraint;
 use obelysk_response::warnings::{WarningCode, Warnings};
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,7 +74,7 @@ impl Criteria {
 
 /// Decodes an answer's token ids, given its log entry: the line holds the metadata, and the body
 /// the texts and token ids. Returns `None` if the model's tokenizer is unavailable.
-pub type Decode<'a> = &'a dyn Fn(&Line, &Body) -> Option<DecodedText>;
+pub type Decode<'a> = &'a dyn Fn(&Line, &Body, &EndTokens) -> Option<DecodedText>;
 
 /// The result for one selected answer.
 #[derive(Clone, Debug)]
@@ -393,7 +394,8 @@ fn assess_answer(
         .models
         .get(&line.model_id)
         .unwrap_or(&default_model);
-    let decoded = decode(&line, &body);
+    let decoding = entry.decoding().unwrap_or_default();
+    let decoded = decode(&line, &body, &decoding.ends);
     if let Some(decoded) = &decoded {
         answer.completion_match = model.match_completion(&line, &body, decoded);
         if answer.completion_match == CompletionMatch::Differs {
@@ -407,8 +409,9 @@ fn assess_answer(
             .map(|earlier| earlier.warning);
         answer.ending = (line.kind != Kind::Embedding).then_some(decoded.ending);
         // Tokens after the end would dilute the mean gap.
-        let is_served = entry.decoding().is_some_and(|d| d.upstream.is_some());
-        if is_served && decoded.ending == Ending::ContinuesAfterEnd {
+        let may_go_on =
+            decoded.ending == Ending::ContinuesAfterEnd || !decoding.ends.are_the_models();
+        if decoding.upstream.is_some() && may_go_on {
             answer.failure.get_or_insert_with(|| {
                 "the tokens go on after an end-of-sequence token".to_owned()
             });
@@ -416,13 +419,13 @@ fn assess_answer(
     }
     let derivation = logged_derivation(entry, &line).ok().flatten();
     answer.seed_key = derivation.as_ref().map(|derivation| derivation.key);
-    let decoding = entry.decoding().unwrap_or_default();
     let checked = CheckedEntry {
         line: &line,
         body: &body,
         derivation: derivation.as_ref(),
         decoding: decoding.sampled(line.sequence().sampling),
         constraint: decoding.constraint,
+        ends: decoding.ends,
         model,
     };
     answer.seed = matcher.match_entry(&checked);
@@ -447,7 +450,7 @@ fn assess_answer(
     }
     let constraint = checked.constraint.as_ref();
     answer.has_grammar_1 = constraint.is_some_and(Constraint::is_released);
-    if !constraint.is_some_and(Constraint::has_content)
+    if !constraint.is_some_and(|it| it.has_content() && !it.names_tokens())
         && body.asked.get("response_format").is_some()
     {
         let reason = "its logged request asks for JSON, but no schema constrained it";
@@ -463,12 +466,13 @@ fn assess_answer(
         answer.failure.get_or_insert_with(|| reason.to_owned());
     }
     // A request that confirms the seed has been compared in all its parameters.
-    answer.has_unconfirmed_decoding = checked.decoding.is_adjusted()
+    answer.has_unconfirmed_decoding = (checked.decoding.is_adjusted()
+        || !checked.ends.are_the_models())
         && criteria.receipts().is_none()
         && answer.seed != Some(SeedStatus::Confirmed);
     if answer.has_unconfirmed_decoding && !criteria.allow_schemas {
-        let reason = "the operator could have dictated it with its bias, penalties or min_p: \
-                      confirm those with --receipts, or accept them with --allow-schemas";
+        let reason = "the operator could have dictated it with its bias, penalties, min_p or end \
+                      tokens: confirm those with --receipts, or accept them with --allow-schemas";
         answer.failure.get_or_insert_with(|| reason.to_owned());
     }
     answer.decoded = decoded.filter(|_| proved);

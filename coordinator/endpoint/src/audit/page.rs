@@ -34,7 +34,7 @@ pub fn page(report: &Report, findings: &[(u64, Finding)], detokenise: Detokenise
         },
         ..Criteria::default()
     };
-    let decode = |line: &Line, body: &Body| {
+    let decode = |line: &Line, body: &Body, _: &obelysk_response::reply::EndTokens| {
         detokenise(line, body).map(|[prompt, completion]| DecodedText::new(prompt, completion))
     };
     render(
@@ -328,7 +328,14 @@ fn render_answer(
             let options = escape_html(&decoding.parameters.to_string());
             html += &format!("<p>Its tokens were chosen with: <code>{options}</code></p>");
         }
+        if !decoding.ends.are_the_models() {
+            let ends = serde_json::json!(decoding.ends);
+            html += &format!("<p>Its end tokens were changed with: <code>{ends}</code></p>");
+        }
         if let Some(constraint) = decoding.constraint {
+            if let Some(filter) = constraint.filter_json() {
+                html += &format!("<p>Its tokens were limited by: <code>{filter}</code></p>");
+            }
             if let Some(choices) = constraint.choice_list() {
                 let choices = escape_html(&serde_json::json!(choices).to_string());
                 html += &format!("<p>The answer had to be one of: <code>{choices}</code></p>");

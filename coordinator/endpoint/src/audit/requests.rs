@@ -13,9 +13,9 @@ use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::decoding::{Decoding, DecodingOption};
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use obelysk_response::reply::{
-    Abilities, Api, Dialect, EncodedPrompt, OLDEST_VERIFIER, Prompt, Request, RequestError,
-    RequestRules, VerifierLevel, has_one_reading, is_only_for_messages, read_request,
-    translate_saved,
+    Abilities, Api, Dialect, EncodedPrompt, EndTokens, OLDEST_VERIFIER, Prompt, Request,
+    RequestError, RequestRules, TOKEN_LIMITS, VerifierLevel, has_one_reading, is_only_for_messages,
+    read_request, translate_saved,
 };
 use obelysk_response::schema::Constraint;
 use obelysk_response::warnings::{WarningCode, Warnings};
@@ -89,6 +89,7 @@ pub(super) struct CheckedEntry<'a> {
     /// The logged parameters, with the temperature and the seed.
     pub decoding: Decoding,
     pub constraint: Option<Constraint>,
+    pub ends: EndTokens,
     pub model: &'a AuditedModel,
 }
 
@@ -99,7 +100,8 @@ impl CheckedEntry<'_> {
         let seed = self.decoding.sampling().map_or(0, |logged| logged.seed);
         let sampling = request.sampling().map(|it| Sampling { seed, ..it });
         let requested = request.decoding.sampled(sampling);
-        requested.first_difference(&self.decoding)
+        let ends = request.decoding.ends.first_difference(&self.ends);
+        requested.first_difference(&self.decoding).or(ends)
     }
 
     /// Whether the entry's content is constrained as requested. The rules for calls and reasoning
@@ -231,7 +233,9 @@ impl ClientRequests {
             return Err(malformed());
         }
         let skipped = crate::skipped_parameters(text);
-        self.partly_read += usize::from(skipped.is_ok_and(|names| !names.is_empty()));
+        // The entry shows whether these were obeyed.
+        let is_unread = |name: &String| !TOKEN_LIMITS.contains(&name.as_str());
+        self.partly_read += usize::from(skipped.is_ok_and(|names| names.iter().any(is_unread)));
         let position = self.requests.len();
         recorded.has_entry_numbers = entries.is_some();
         self.requests.push(recorded);
@@ -474,7 +478,8 @@ impl<'a> Matcher<'a> {
         let request = recorded.reading_of(entry).unwrap_or(&recorded.request);
         let mut options = DecodingOption::ALL.iter().map(|option| option.name());
         let is_waived = |name| request.ignores(name) && !recorded.request.ignores(name);
-        self.ignored_options += usize::from(options.any(is_waived));
+        let lacks_limit = TOKEN_LIMITS.iter().any(|name| request.ignores(name));
+        self.ignored_options += usize::from(options.any(is_waived) || lacks_limit);
         // The comparison with a receipt covers this.
         if (request.has_strict_tools || recorded.request.has_strict_tools)
             && !self.clients.has_receipts
@@ -607,17 +612,26 @@ fn parse_request(text: &[u8], body: &Value) -> Result<Option<RecordedRequest>, I
         return Ok(None);
     }
     // A server may ignore options, which `Matcher::warnings` reports, but never add one.
+    let without_limits = Abilities {
+        can_limit_tokens: false,
+        ..Abilities::ALL
+    };
     let without_new_options = Abilities {
         can_compose: false,
-        ..Abilities::ALL
+        ..without_limits
     };
     let without_options = Abilities {
         can_truncate: false,
         ..without_new_options
     };
-    let others = [Abilities::ALL, without_new_options, without_options]
-        .into_iter()
-        .filter_map(|abilities| read(VerifierLevel::NEWEST, abilities).ok());
+    let others = [
+        Abilities::ALL,
+        without_limits,
+        without_new_options,
+        without_options,
+    ]
+    .into_iter()
+    .filter_map(|abilities| read(VerifierLevel::NEWEST, abilities).ok());
     let message = as_message.flatten();
     let read_message =
         |rules| read_request(kind, message.as_ref()?, rules, |_| Abilities::ALL).ok();

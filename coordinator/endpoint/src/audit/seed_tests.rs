@@ -125,7 +125,7 @@ fn assess(report: &Report, requests: &[Value], criteria: Criteria) -> Assessment
         .requests
         .add(json!(requests).to_string().as_bytes())
         .unwrap();
-    Assessment::new(report, &findings, &criteria, &|_, _| None)
+    Assessment::new(report, &findings, &criteria, &|_, _, _| None)
 }
 
 fn passing_numbers(assessment: &Assessment) -> Vec<u64> {

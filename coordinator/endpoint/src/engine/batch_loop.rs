@@ -25,7 +25,6 @@ const MASK_WAIT_DIVISOR: u32 = 16;
 /// The weights and settings of a model's generation thread.
 pub(crate) struct LocalGeneration {
     pub weights: Arc<StoredModel>,
-    pub end_tokens: Vec<u32>,
     /// Maximum number of sequences in a batch. Further ones are queued.
     pub max_running: usize,
     pub prefix_cache_bytes: usize,
@@ -273,9 +272,10 @@ impl BatchLoop<'_> {
         let Some(completion) = self.running.get_mut(&sequence) else {
             return;
         };
+        let is_end_token = completion.request.end_tokens.contains(&id);
         let remaining = &mut completion.request.max_tokens;
         *remaining = remaining.saturating_sub(1);
-        let end = if self.generation.end_tokens.contains(&id) {
+        let end = if is_end_token {
             Some(Finish::Stop)
         } else {
             (last || *remaining == 0).then_some(Finish::Length)

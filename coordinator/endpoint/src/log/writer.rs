@@ -87,7 +87,7 @@ struct StoredBody {
     body: Body,
     #[serde(flatten)]
     extension: Option<BodyExtension>,
-    #[serde(skip_serializing_if = "AnswerDecoding::is_plain")]
+    #[serde(skip_serializing_if = "AnswerDecoding::is_default")]
     decoding: AnswerDecoding,
     #[serde(skip_serializing_if = "Option::is_none")]
     requester: Option<StoredRequester>,
@@ -231,7 +231,7 @@ impl Writer {
             let extension = derivation
                 .clone()
                 .map(|seed_derivation| BodyExtension { seed_derivation });
-            let version = if !decoding.is_plain() {
+            let version = if !decoding.is_default() {
                 VERSION_DECODING
             } else if extension.is_some() {
                 VERSION_DERIVED_SEED

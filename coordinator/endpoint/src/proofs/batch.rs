@@ -96,7 +96,7 @@ impl QueuedAnswer {
 
     /// Returns this answer with the way in which it was decoded, which its proof then states too.
     pub fn with_decoding(self, decoding: AnswerDecoding) -> Self {
-        if decoding.is_plain() {
+        if decoding.is_default() {
             return self;
         }
         let mut hash = blake3::Hasher::new();

@@ -206,10 +206,8 @@ pub fn measure(model: &Model, batch: &mut Batch) -> Result<Vec<QueuedAnswer>, Pr
                     .and_then(|(text, decoding)| {
                         text.own_tokens(turn.prompt(), decoding, length + 1)
                     });
-                let has_end_token = turn
-                    .ids
-                    .last()
-                    .is_some_and(|id| model.about.ends.contains(id));
+                let ends = turn.decoding.ends.ids(&model.about.ends);
+                let has_end_token = turn.ids.last().is_some_and(|id| ends.contains(id));
                 own != Some(length) && !has_end_token
             };
             separate.extend(last.turn.earlier.extract_if(.., has_hidden_end));

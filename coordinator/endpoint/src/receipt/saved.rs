@@ -98,7 +98,9 @@ impl ClientReceipts {
             let request = exchange.request.as_ref();
             let is_harmless =
                 |name: &String| request.is_ok_and(|it| it.is_harmless_to_ignore(name));
-            !exchange.receipt.ignored.iter().all(is_harmless)
+            let listed = &exchange.receipt.ignored;
+            !listed.iter().all(is_harmless)
+                || request.is_ok_and(|it| it.unlisted(listed).count() > 0)
         });
         let cut = self.exchanges.iter().map(|exchange| exchange.failed.len());
         let has_default =
@@ -122,7 +124,7 @@ impl ClientReceipts {
             (
                 WarningCode::WAIVED_PARAMETER,
                 ignoring.count(),
-                "responses list parameters that the server did not obey in `obelysk.ignored`",
+                "responses are to requests with parameters that the server did not obey",
             ),
             (
                 WarningCode::DEFAULT_SAMPLING,

@@ -33,8 +33,8 @@ use crate::shared::Shared;
 
 /// Time for a client to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of end tokens in a request. Published models have only a handful.
-const MAX_END_TOKENS: usize = 256;
+/// Maximum number of end tokens in a request. A model has a handful, and `stop_token_ids` up to 1,024.
+const MAX_END_TOKENS: usize = 2048;
 
 /// Serves one request. If this coordinator loses leadership, the stream ends without a
 /// final message, so that the client retries.

@@ -32,7 +32,8 @@ pub fn read(model: &ModelFolder, file: &Path) -> Result<Vec<RequestPrompt>, Fail
     let warning = (!skipped.is_empty()).then(|| {
         format!(
             "the prompt was rebuilt without the request's invalid or unsupported fields (`{}`), \
-             so it may not be the one that you meant: correct or remove them",
+             so it may not be the one that you meant: correct or remove them, or give the \
+             --response",
             skipped.join("`, `")
         )
     });

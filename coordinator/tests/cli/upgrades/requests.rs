@@ -51,7 +51,7 @@ fn a_parameter_is_obeyed_or_refused_unless_it_changes_nothing() {
     "add_special_tokens": false, "allowed_token_ids": [1], "audio": {}, "background": true,
     "bad_words": ["a"], "best_of": 2, "chat_template": "a", "dry_multiplier": 1,
     "dynatemp_range": 1, "functions": [{}], "grammar": "root ::= a", "guided_grammar": "a",
-    "guided_whitespace_pattern": " ", "ignore_eos": true, "include_reasoning": false,
+    "guided_whitespace_pattern": " ", "include_reasoning": false,
     "include_stop_str_in_output": true, "length_penalty": 2,
     "logits_processors": ["a"], "lora": [{}], "min_tokens": 2, "mirostat": 1,
     "modalities": ["audio"], "moderation": {}, "n_probs": 2, "oldest_verifier": "0.2.1",
@@ -61,7 +61,7 @@ fn a_parameter_is_obeyed_or_refused_unless_it_changes_nothing() {
         "prompt_embeds": "a", "prompt_logprobs": 1, "repeat_penalty": 1.1,
         "repetition_detection": { "a": 1 }, "return_tokens_as_token_ids": true,
         "skip_special_tokens": false, "spaces_between_special_tokens": false,
-        "stop_token_ids": [1], "structural_tag": "a", "suffix": "a", "thinking_token_budget": 5,
+        "structural_tag": "a", "suffix": "a", "thinking_token_budget": 5,
         "tool_choice": "required", "top_n_sigma": 1, "truncate_prompt_tokens": 2, "typical_p": 0.5,
         "use_beam_search": true, "vllm_xargs": { "a": 1 }, "xtc_probability": 0.5,
     });

@@ -145,8 +145,11 @@ pub fn verify_receipt_after(
     }
     warnings.append(&receipt.terms().warnings(options.default_sampling));
     // Without the model, what it supports is unknown. Only what no model supports is not waived.
-    for name in &receipt.ignored {
-        let request = signed.request.as_ref().ok();
+    let request = signed.request.as_ref().ok();
+    let unlisted = request
+        .into_iter()
+        .flat_map(|it| it.unlisted(&receipt.ignored));
+    for name in receipt.ignored.iter().chain(unlisted) {
         if request.is_some_and(|it| it.is_harmless_to_ignore(name)) {
             continue;
         }

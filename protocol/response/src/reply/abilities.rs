@@ -22,6 +22,9 @@ pub struct Abilities {
     /// Whether answers can have token lists of format 4: every option and a bias, constraints beside
     /// them, and masks for all tokens.
     pub can_compose: bool,
+    /// Whether a request can name the tokens that end an answer and, if that can have masks, the
+    /// tokens that it may have.
+    pub can_limit_tokens: bool,
     /// The sampling of requests without a temperature, at the levels that allow one.
     pub default_sampling: Option<DefaultSampling>,
     /// The name of the engine that generates, unless it is Obelysk's own.
@@ -37,6 +40,7 @@ impl Abilities {
         can_score: true,
         can_constrain: true,
         can_compose: true,
+        can_limit_tokens: true,
         default_sampling: None,
         upstream: None,
     };
@@ -65,7 +69,7 @@ impl Abilities {
             upstream: self.upstream.map(str::to_owned),
             parameters: parameters.with_top_logprobs(top_logprobs),
             scores_prompt: options.echo && top_logprobs.is_some(),
-            constraint: None,
+            ..AnswerDecoding::default()
         })
     }
 

@@ -53,9 +53,7 @@ impl Request {
         };
         let mut format = first.format.clone();
         match self.decoding.constraint.clone() {
-            Some(choices) if choices.token_choices().is_some() => {
-                choices.check_token_choices(vocabulary)?;
-            }
+            Some(ids) if ids.names_tokens() => ids.check_tokens(vocabulary)?,
             Some(content) => self.constrain_reply(content, &mut format, vocabulary)?,
             None if format.rules.strict_tools().next().is_none() => self.report_refused(&[]),
             None => self.constrain_calls(&mut format, vocabulary),

@@ -1,6 +1,7 @@
 //! Describes how an answer is decoded, for requests, the log and audits alike, and converts that to
 //! and from JSON.
 
+use super::token_limits::EndTokens;
 use crate::schema::Constraint;
 use obelysk_protocol::circuit::decoding::{Decoding, DecodingOption};
 use obelysk_protocol::circuit::{Sampling, Sequence};
@@ -27,9 +28,17 @@ pub struct AnswerDecoding {
     pub scores_prompt: bool,
     /// The rules that the answer follows. A request has all of them once it is constrained.
     pub constraint: Option<Constraint>,
+    /// The tokens that end the answer. Its proof does not depend on them.
+    pub ends: EndTokens,
 }
 
 impl AnswerDecoding {
+    /// Whether a log needs no more than the answer's temperature and seed.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        self.is_plain() && self.ends.are_the_models()
+    }
+
     /// Whether the answer's proof needs no lists of tokens.
     #[must_use]
     pub fn is_plain(&self) -> bool {
@@ -162,6 +171,9 @@ impl Serialize for AnswerDecoding {
         if let Some(constraint) = &self.constraint {
             map.serialize_entry("constraint", constraint)?;
         }
+        if !self.ends.are_the_models() {
+            map.serialize_entry("ends", &self.ends)?;
+        }
         map.end()
     }
 }
@@ -174,6 +186,8 @@ struct Stored {
     #[serde(default)]
     scores_prompt: bool,
     constraint: Option<Constraint>,
+    #[serde(default)]
+    ends: EndTokens,
     #[serde(flatten)]
     parameters: Map<String, Value>,
 }
@@ -199,6 +213,7 @@ impl<'de> Deserialize<'de> for AnswerDecoding {
             parameters: parameters.with_top_logprobs(stored.top_logprobs),
             scores_prompt: stored.scores_prompt,
             constraint: stored.constraint,
+            ends: stored.ends,
         })
     }
 }

@@ -171,6 +171,12 @@ impl Fields {
         }
     }
 
+    /// Consumes fields that are obeyed, even if they were [skipped](Self::skipped).
+    pub(super) fn obey(&mut self, names: &[&str]) {
+        self.remove(names.iter().copied());
+        self.ignored.retain(|name| !names.contains(&name.as_str()));
+    }
+
     /// Adds or replaces a field, to translate the request to another API.
     pub fn set(&mut self, name: &str, value: Value) {
         self.values.insert(name.to_owned(), value);

@@ -42,6 +42,7 @@ mod tags;
 mod terms;
 mod text;
 mod token_choices;
+mod token_limits;
 mod tools;
 mod translation;
 
@@ -86,6 +87,7 @@ pub use store::ResponseStore;
 pub use terms::Terms;
 pub use text::decode_as_served;
 pub(crate) use text::special_name;
+pub use token_limits::{EndTokens, TOKEN_LIMITS};
 pub use tools::STRICT;
 #[doc(hidden)]
 pub use tools::call_openings;

@@ -25,6 +25,12 @@ impl Request {
         self.ignored.iter().filter(is_needed).map(String::as_str)
     }
 
+    /// Returns the disobeyed parameters that a receipt does not list. A server could otherwise drop them
+    /// unnoticed, by signing an earlier level. Strict tools are left out, because they need the model.
+    pub fn unlisted<'a>(&'a self, listed: &'a [String]) -> impl Iterator<Item = &'a String> {
+        self.needed.iter().filter(|name| !listed.contains(name))
+    }
+
     /// Whether every server ignores this parameter, and the answer cannot depend on it. This needs no
     /// model, so it judges what a receipt lists as ignored.
     #[must_use]

@@ -149,12 +149,13 @@ const USE_BIAS: &str = "use `logit_bias`";
 const NO_LOGPROBS: &str = "log-probabilities need an int16 decoder whose weights are public";
 const NO_SCHEMA: &str = "structured output needs an int16 decoder with public weights and the \
                          default suite, which no upstream serves";
-const NO_CHOICES: &str = "choices of tokens need an int16 decoder with public weights and layer \
-                          groups, which no upstream serves";
+const NO_CHOICES: &str = "limits on the choice of tokens need an int16 decoder with public weights \
+                          and layer groups, which no upstream serves";
 const NO_FUNCTIONS: &str = "use `tools` and `tool_choice`, which replace it";
 const NO_TOOLS: &str = "use /v1/chat/completions or /v1/responses";
 const NO_SUFFIX: &str = "texts are completed at their end only";
-const NO_OTHER_END: &str = "an answer ends at an end token, at `stop` or at `max_tokens`";
+const NO_OTHER_END: &str =
+    "an upstream's answer ends at an end token, at `stop` or at `max_tokens`";
 const NO_ADAPTERS: &str = "register the model with its adapter, and request that model";
 const NO_TRUNCATION: &str = "prompts are not truncated: shorten the prompt in the client";
 const NO_TEMPLATE: &str = "only the template that the model id covers is used: remove it";
@@ -232,7 +233,7 @@ const PARAMETERS: &[Parameter] = &[
     // Parameters of llama.cpp and vLLM.
     reported("add_generation_prompt", Boolean, &[]),
     unsupported("add_special_tokens", Boolean, &[], FIXED_PROMPT),
-    unsupported("allowed_token_ids", List, &[], USE_BIAS),
+    unsupported("allowed_token_ids", List, &[], NO_CHOICES),
     unsupported("bad_words", List, &["[]"], USE_BIAS),
     harmless("cache_prompt", Boolean),
     harmless("cache_salt", Text),
@@ -261,7 +262,7 @@ const PARAMETERS: &[Parameter] = &[
     unsupported("logits_processors", List, &["[]"], NOT_AVAILABLE),
     unsupported("lora", List, &["[]"], NO_ADAPTERS),
     sampler("min_p", PROBABILITY, &["0"], NO_LIMITS),
-    unsupported("min_tokens", COUNT, &["0"], NO_OTHER_END),
+    unsupported("min_tokens", COUNT, &["0"], NO_CHOICES),
     sampler("mirostat", Integer(0.0, 2.0), &["0"], NOT_AVAILABLE),
     reported("n_predict", COUNT_OR_UNSET, &[]),
     unsupported("n_probs", COUNT, &["0"], "use `logprobs`"),

@@ -14,6 +14,7 @@ use super::prompt::{EncodedPrompt, Prompt};
 use super::response_format::{self, VLLM_PARAMETERS};
 use super::terms::Terms;
 use super::token_choices;
+use super::token_limits::{Beside, TokenLimits};
 use super::tools::STRICT;
 use crate::schema::{Constraint, Vocabulary};
 use crate::seed::Derivation;
@@ -216,6 +217,7 @@ pub(super) struct LeveledFields {
     pub fields: Fields,
     pub level: VerifierLevel,
     names_level: bool,
+    limits: TokenLimits,
 }
 
 impl LeveledFields {
@@ -230,6 +232,7 @@ impl LeveledFields {
         if level.obeys_reasoning() {
             super::responses::restate_parameters(&mut fields);
         }
+        let limits = TokenLimits::of(&fields);
         if !rules.strict_parameters {
             let obeyed = level.composes_options().then_some(&VLLM_PARAMETERS[..]);
             fields = fields.skip_unusable(obeyed.unwrap_or_default());
@@ -238,6 +241,7 @@ impl LeveledFields {
             fields: fields.checked()?,
             level,
             names_level: named.is_some(),
+            limits,
         })
     }
 }
@@ -274,6 +278,7 @@ pub fn read_request(
         mut fields,
         level,
         names_level,
+        limits,
     } = LeveledFields::read(body, rules)?;
     let model: String =
         fields.require("model", "the name of a model: GET /v1/models lists them")?;
@@ -281,6 +286,7 @@ pub fn read_request(
     let mut abilities = abilities(&model);
     abilities.logit_fraction = abilities.logit_fraction.filter(|_| generates);
     abilities.can_compose &= generates && level.composes_options();
+    abilities.can_limit_tokens &= generates && level.composes_options();
     let token_choices = token_choices::take(&mut fields, abilities)?;
     // An answer has one constraint, so strict tools are then listed as ignored.
     abilities.can_constrain &= token_choices.is_none();
@@ -344,6 +350,16 @@ pub fn read_request(
             return Err(response_format::conflict("`logprobs` for this model"));
         }
         decoding.constraint = Some(response_format::take(&mut fields)?);
+    }
+    let beside = Beside {
+        has_strict_tools: ignored.iter().any(|name| name == STRICT),
+        has_stops,
+    };
+    match limits.apply(&mut decoding, abilities, beside) {
+        Ok(obeyed) => fields.obey(&obeyed),
+        Err(error) if rules.strict_parameters => return Err(error),
+        // Servers before 0.3.0 answered without them.
+        Err(_) => {}
     }
     if decoding.scores_prompt && kind == Kind::Completion {
         check_scored_prompt(&decoding)?;

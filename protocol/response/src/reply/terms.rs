@@ -8,6 +8,7 @@ use super::error::RequestError;
 use super::fields::Kind;
 use super::level::{OLDEST_VERIFIER, VerifierLevel};
 use super::request::{Request, RequestRules, read_request};
+use super::token_limits::TOKEN_LIMITS;
 use crate::warnings::{WarningCode, Warnings};
 use obelysk_protocol::circuit::decoding::DecodingOption;
 use serde::Deserialize as _;
@@ -125,10 +126,11 @@ impl Terms {
         };
         // Without one ability, a server may ignore the parameters of a later one too.
         type Waive = fn(&mut Abilities);
-        let waivers: [(Vec<&str>, Waive); 3] = [
+        let waivers: [(Vec<&str>, Waive); 4] = [
             (vec!["temperature"], |it| it.logit_fraction = None),
             (options(true), |it| it.can_truncate = false),
             (options(false), |it| it.can_compose = false),
+            (TOKEN_LIMITS.to_vec(), |it| it.can_limit_tokens = false),
         ];
         for (names, waive) in waivers {
             let is_waived = |name: &&str| declares_ignored(name) && !request.ignores(name);

@@ -67,6 +67,12 @@ pub enum SchemaError {
     /// An allowed id is outside the model's vocabulary.
     #[error("the choices have the token id {0}, which the model lacks")]
     UnknownToken(u32),
+    /// An id that every position allows is outside the model's vocabulary.
+    #[error("`allowed_token_ids` has the token id {0}, which the model lacks")]
+    UnknownAllowedToken(u32),
+    /// An answer must go on, but every allowed token would end it.
+    #[error("every token in `allowed_token_ids` ends an answer, which `min_tokens` forbids")]
+    OnlyEndTokens,
     /// At this position of the answer, every allowed token is one that the model never generates.
     #[error(
         "position {0} of the answer allows only tokens that the model suppresses: allow another \
@@ -91,6 +97,7 @@ impl From<SchemaError> for RequestError {
                 "structured_outputs"
             }
             SchemaError::TokenChoices(_) | SchemaError::UnknownToken(_) => "token_choices",
+            SchemaError::UnknownAllowedToken(_) | SchemaError::OnlyEndTokens => "allowed_token_ids",
             _ => "response_format",
         };
         Self::invalid_field("unsupported_value", param, error.to_string())

@@ -5,6 +5,7 @@ use super::reasoning::Block;
 use super::scanner::{Recent, Scanner};
 use super::{
     CallCount, Calls, Constraint, SchemaError, Vocabulary, earlier_formats, token_choices,
+    token_filter,
 };
 use crate::grammar::{Cursor, Grammar};
 use obelysk_protocol::circuit::lists::TokenMask;
@@ -21,6 +22,7 @@ enum Version {
     Earlier(Box<earlier_formats::Matcher>),
     Current(Box<ReplyMatcher>),
     Tokens(token_choices::Matcher),
+    Filter(token_filter::Matcher),
 }
 
 impl Matcher {
@@ -29,14 +31,19 @@ impl Matcher {
     /// # Errors
     /// As [`Constraint::new`] and [`Self::mask_after`].
     pub fn new(constraint: &Constraint, vocabulary: Arc<Vocabulary>) -> Result<Self, SchemaError> {
-        if constraint.is_released() && constraint.is_new() {
+        if (constraint.is_released() && constraint.is_new())
+            || (constraint.names_tokens() && !constraint.has_only_tokens())
+        {
             return Err(SchemaError::Malformed);
         }
         Ok(Self(if let Some(choices) = &constraint.tokens {
-            if !constraint.has_only_tokens() {
-                return Err(SchemaError::Malformed);
-            }
             Version::Tokens(token_choices::Matcher::new(choices, vocabulary)?)
+        } else if let Some(filter) = &constraint.filter {
+            Version::Filter(token_filter::Matcher::new(
+                filter,
+                &vocabulary,
+                constraint.budget(),
+            )?)
         } else if constraint.is_released() {
             Version::Earlier(earlier_formats::Matcher::new(constraint, vocabulary)?.into())
         } else {
@@ -56,6 +63,7 @@ impl Matcher {
             Version::Earlier(matcher) => matcher.mask_after(completion),
             Version::Current(matcher) => matcher.mask_after(completion),
             Version::Tokens(matcher) => matcher.mask_after(completion),
+            Version::Filter(matcher) => matcher.mask_after(completion),
         }
     }
 
@@ -143,7 +151,7 @@ impl ReplyMatcher {
             reasoning_masks: BTreeMap::new(),
             tokens: 0,
             mask: TokenMask::default(),
-            budget: (!constraint.is_unlimited).then(|| Budget::new(constraint.has_long_masks)),
+            budget: constraint.budget(),
         };
         matcher.update_mask()?;
         Ok(matcher)

@@ -15,6 +15,7 @@ mod strict_tools;
 mod syntax;
 mod tagged_arguments;
 mod token_choices;
+mod token_filter;
 mod validator;
 mod vocabulary;
 
@@ -33,6 +34,7 @@ use serde_json::Value;
 use std::sync::Arc;
 use syntax::{Markers, choice, optional, sequence, text};
 use token_choices::TokenChoices;
+pub(crate) use token_filter::TokenFilter;
 
 /// The number of the rules by which this release turns schemas into masks.
 const GRAMMAR: u32 = 2;
@@ -55,6 +57,9 @@ pub struct Constraint {
     /// The ids that each position allows. They stand in for all other rules.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     tokens: Option<TokenChoices>,
+    /// The ids that all positions allow, and a minimum length. They too stand in for all other rules.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    filter: Option<TokenFilter>,
     /// The beginning of the answer, if the prompt has it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) prefix: String,
@@ -117,6 +122,13 @@ impl Constraint {
         })
     }
 
+    pub(crate) fn of_filter(filter: TokenFilter) -> Self {
+        Self {
+            filter: Some(filter),
+            ..Self::of_text(String::new())
+        }
+    }
+
     /// Like [`Self::choices`], but nothing is compiled yet.
     pub(crate) fn of_choices(choices: &[String]) -> Self {
         Self {
@@ -141,6 +153,7 @@ impl Constraint {
             schema,
             text: None,
             tokens: None,
+            filter: None,
             prefix: String::new(),
             reasoning: None,
             calls: None,
@@ -179,14 +192,14 @@ impl Constraint {
     #[doc(hidden)]
     #[must_use]
     pub const fn is_new(&self) -> bool {
-        self.text.is_some() || self.tokens.is_some() || self.has_long_masks
+        self.text.is_some() || self.names_tokens() || self.has_long_masks
     }
 
     /// Whether the content has a schema, a list of choices, a regular expression or allowed ids.
     #[doc(hidden)]
     #[must_use]
     pub const fn has_content(&self) -> bool {
-        !self.schema.is_empty() || self.text.is_some() || self.tokens.is_some()
+        !self.schema.is_empty() || self.text.is_some() || self.names_tokens()
     }
 
     /// Whether both constrain their content alike, apart from the drift of doubles.
@@ -194,7 +207,7 @@ impl Constraint {
     #[must_use]
     pub fn has_same_content(&self, other: &Self) -> bool {
         self.text == other.text
-            && self.tokens == other.tokens
+            && (&self.tokens, &self.filter) == (&other.tokens, &other.filter)
             && is_same_schema(&self.schema, &other.schema)
     }
 
@@ -213,6 +226,20 @@ impl Constraint {
     #[must_use]
     pub fn token_choices(&self) -> Option<&[Vec<u32>]> {
         self.tokens.as_ref().map(TokenChoices::positions)
+    }
+
+    /// Returns the JSON of the allowed ids and the minimum length, if there are any.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn filter_json(&self) -> Option<Value> {
+        self.filter.as_ref().map(|filter| serde_json::json!(filter))
+    }
+
+    /// Whether the rules name token ids instead of texts.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn names_tokens(&self) -> bool {
+        self.tokens.is_some() || self.filter.is_some()
     }
 
     /// Returns the regular expression of the content, if it has one.
@@ -301,14 +328,27 @@ impl Constraint {
     }
 
     /// Checks that the allowed ids, if there are any, are tokens of this vocabulary.
-    pub(crate) fn check_token_choices(&self, vocabulary: &Vocabulary) -> Result<(), SchemaError> {
+    pub(crate) fn check_tokens(&self, vocabulary: &Vocabulary) -> Result<(), SchemaError> {
+        if let Some(filter) = &self.filter {
+            filter.masks(vocabulary)?;
+        }
         (self.tokens.as_ref()).map_or(Ok(()), |choices| choices.check_for(vocabulary))
     }
 
     /// Whether this has nothing beside its allowed ids, which no other rule can accompany.
     const fn has_only_tokens(&self) -> bool {
         let is_free = self.schema.is_empty() && self.text.is_none() && self.prefix.is_empty();
-        self.grammar == GRAMMAR && is_free && self.reasoning.is_none() && self.calls.is_none()
+        let has_one_rule = self.tokens.is_some() != self.filter.is_some();
+        self.grammar == GRAMMAR
+            && has_one_rule
+            && is_free
+            && self.reasoning.is_none()
+            && self.calls.is_none()
+    }
+
+    /// Returns the room that the masks of an answer have, if that is limited.
+    fn budget(&self) -> Option<budget::Budget> {
+        (!self.is_unlimited).then(|| budget::Budget::new(self.has_long_masks))
     }
 
     const fn has_free_content(&self) -> bool {

@@ -100,10 +100,11 @@ impl<'a> Replay<'a> {
     /// Decodes the generated tokens of a choice that was sampled in this way.
     pub fn read(&self, index: usize, sampling: Option<Sampling>, ids: &[u32]) -> Completion {
         let prompt = self.prompt(index);
+        let ends = self.request.decoding.ends.ids(&self.model.eos_ids);
         ReplyDecoder::new(&prompt.format, &prompt.ids, &self.request.stops)
             .for_request(&self.request)
             .for_choice(index, sampling)
-            .read(self.model.tokenizer(), ids, &self.model.eos_ids)
+            .read(self.model.tokenizer(), ids, &ends)
     }
 
     /// Returns the proved answer that reads as the received choice.

@@ -1,8 +1,11 @@
 //! Tests receipts beside a proof, and alone.
 
 use crate::golden::with_warnings;
-use crate::golden::{check_receipt, chunks, read, signed, stream, verify_with, with, with_log_key};
-use obelysk_response::receipt::{DeliveredAnswer, End, ReceiptError, verify_receipt};
+use crate::golden::{
+    check_receipt, chunks, read, signed, signed_for, stream, verify_with, warnings, with,
+    with_log_key,
+};
+use obelysk_response::receipt::{Api, DeliveredAnswer, End, ReceiptError, verify_receipt};
 use obelysk_response::reply::Reply;
 use obelysk_response::verify::{Mismatch, ResponseError, ResponseOptions};
 use obelysk_response::warnings::WarningCode;
@@ -113,5 +116,19 @@ fn a_line_separator_in_the_answer_passes_with_a_warning_unless_it_starts_an_even
             codes.ok(),
             is_valid.then(|| vec![WarningCode::LINE_SEPARATOR])
         );
+    }
+}
+
+#[test]
+fn a_receipt_of_an_earlier_level_hides_no_dropped_parameter() {
+    for fields in [
+        json!({ "allowed_token_ids": [1] }),
+        json!({ "ignore_eos": true }),
+        json!({ "bad_words": ["a"] }),
+    ] {
+        let request = with(&read("request"), fields);
+        let response = signed_for(Api::Chat, &request);
+        let [_, signed] = warnings(&request, &response.to_string(), false);
+        assert_eq!(signed, Some(vec!["ignored_parameter"]), "{request}");
     }
 }

@@ -30,7 +30,6 @@ async fn a_blocked_mask_delays_only_its_own_completion() {
     obelysk_model::store::save(&model, folder.path()).unwrap();
     let thread = ModelThread::start(LocalGeneration {
         weights: Arc::new(StoredModel::open(folder.path(), usize::MAX).unwrap()),
-        end_tokens: Vec::new(),
         max_running: 2,
         prefix_cache_bytes: 0,
     });
@@ -40,6 +39,7 @@ async fn a_blocked_mask_delays_only_its_own_completion() {
             prompt: prompt.to_vec(),
             decoding: Decoding::default(),
             max_tokens: 8,
+            end_tokens: Vec::new(),
             cache_scope: None,
         };
         thread.complete(request, masks, events);

@@ -18,6 +18,7 @@ use obelysk_endpoint::receipt::ClientReceipts;
 use obelysk_model::embedding::embedding;
 use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::Sequence;
+use obelysk_response::reply::EndTokens;
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_sdk::WarningCode;
 use std::collections::BTreeMap;
@@ -174,11 +175,13 @@ impl<'a> Assessor<'a> {
 
     /// Assesses a report that is not encrypted, given the findings on its proofs.
     pub fn assess(&self, report: &Report, checked: &CheckedReport) -> Assessment {
-        let mut assessment =
-            Assessment::new(report, &checked.findings, &self.criteria, &|line, body| {
-                self.decode(line, body)
-            })
-            .with_gaps(checked);
+        let mut assessment = Assessment::new(
+            report,
+            &checked.findings,
+            &self.criteria,
+            &|line, body, ends| self.decode(line, body, ends),
+        )
+        .with_gaps(checked);
         // Only a tolerance depends on the scale of their model's logits.
         let mut scale_warnings = self.scale_warnings.clone();
         for (answer, entry) in assessment.answers.iter().zip(&report.entries) {
@@ -197,7 +200,7 @@ impl<'a> Assessor<'a> {
     /// Decodes a logged answer into its prompt and completion texts, with any end-of-sequence token
     /// split off. `line` is the entry's metadata, and `body` holds its token ids. Returns `None` if
     /// the model is unknown or the entry cannot be decoded.
-    fn decode(&self, line: &Line, body: &Body) -> Option<DecodedText> {
+    fn decode(&self, line: &Line, body: &Body, ends: &EndTokens) -> Option<DecodedText> {
         let (model, decoder) = self.decoders.get(&line.model_id)?;
         if line.kind == Kind::Embedding && model.registered.descriptor.is_classifier() {
             let result = decoder.classify(&body.sums)?;
@@ -217,10 +220,11 @@ impl<'a> Assessor<'a> {
         let full_text = decoder.decode_sequences(&body.ids, &[sequence]).pop()?;
         // `Ended` stops at the end-of-sequence token, `CutOff` stops before one, and `GoesOn`
         // continues after one.
-        match decoder
-            .completion_ends(&body.ids, &[sequence])
-            .pop()
-            .flatten()
+        let completion = &body.ids[sequence.prompt as usize..];
+        let classify = |eos_ids| CompletionEnd::classify(completion, &ends.ids(eos_ids));
+        match Some(decoder.eos_ids())
+            .filter(|ids| !ids.is_empty())
+            .map(classify)
         {
             Some(CompletionEnd::Ended) => {}
             Some(CompletionEnd::CutOff) => {
