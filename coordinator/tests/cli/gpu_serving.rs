@@ -116,7 +116,8 @@ fn an_agent_takes_verified_steps_behind_the_proxy_against_a_plain_serve() {
     let mut messages = vec![json!({ "role": "user", "content": "T" })];
     for (step, result) in ["G", "G", "G"].into_iter().enumerate() {
         let commits = gpu.count("kernel absorb_rows");
-        let request = json!({ "model": "any", "messages": messages, "tools": tools(4) });
+        // With some seeds the first answer is so long that its proof is not worth continuing.
+        let request = json!({ "model": "any", "messages": messages, "tools": tools(4), "seed": 1 });
         let response = ask_proxy(&proxy, &with(&request, sampled()));
         assert_eq!(response["obelysk"]["verified"], true, "{response}");
         assert!(gpu.count("kernel absorb_rows") > commits);
