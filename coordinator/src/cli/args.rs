@@ -539,6 +539,9 @@ pub struct CompletionArgs {
     /// Continue past the end-of-sequence token, up to `--max-tokens`.
     #[arg(long)]
     pub ignore_eos: bool,
+    /// Keep an answer in which a value wrapped around. Use this only to measure speed with random weights.
+    #[arg(long)]
+    pub allow_wraparound: bool,
     /// Write each completion's token ids to this file, one JSON array per line. A skipped
     /// batch line gives an empty array.
     #[arg(long, value_name = "FILE")]

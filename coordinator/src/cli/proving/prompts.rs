@@ -72,6 +72,7 @@ impl Prompts {
         });
         let request = Request::batch(prompts)
             .ignore_eos(source.ignore_eos)
+            .allow_wraparound(source.allows_wraparound)
             .decoding(source.decoding.clone());
         let constraint = source.constraint.iter().cloned();
         constraint.fold(request, Request::constraint)
@@ -112,6 +113,8 @@ pub struct PromptSource<'a> {
     pub max_tokens: usize,
     /// Whether generation continues after an end-of-sequence token.
     pub ignore_eos: bool,
+    /// Whether an answer is kept although a value wrapped around.
+    pub allows_wraparound: bool,
     /// How tokens are chosen.
     pub decoding: Decoding,
     /// The constraint on each completion.
@@ -210,6 +213,7 @@ impl<'a> TryFrom<&'a ProveArgs> for PromptSource<'a> {
             chat,
             max_tokens,
             ignore_eos,
+            allows_wraparound: args.completions.allow_wraparound,
             decoding,
             constraint,
             continuations: Some(args.served.continuations()?),
@@ -240,6 +244,7 @@ impl<'a> TryFrom<&'a GenerateArgs> for PromptSource<'a> {
             chat,
             max_tokens,
             ignore_eos,
+            allows_wraparound: args.completions.allow_wraparound,
             decoding,
             constraint,
             continuations: None,

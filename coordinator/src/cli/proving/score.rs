@@ -160,6 +160,7 @@ fn read_texts(
         chat: args.chat.to_chat(),
         max_tokens: 1,
         ignore_eos: true,
+        allows_wraparound: false,
         decoding: Decoding::default(),
         constraint: None,
         continuations: Some(

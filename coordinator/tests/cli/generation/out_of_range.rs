@@ -134,6 +134,8 @@ fn a_wraparound_fails_the_answer_in_one_process_and_on_nodes() {
         );
     }
     assert!(!home.path("p.obk").exists());
+    let allowed = cluster.run(&[&generate[..], &["--allow-wraparound"]].concat());
+    assert_eq!(allowed.expect(0).json()["out_of_range"], json!([true]));
     for server in [Server::start(&home, &[]), cluster.serve(&[])] {
         let response = server.post("/v1/completions", &[], &request());
         assert_eq!(response.status, 400, "{}", response.body);

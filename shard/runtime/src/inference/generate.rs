@@ -40,6 +40,8 @@ pub struct Generation<'a> {
     pub masks: Option<&'a StartMasks<'a>>,
     /// Whether a completion continues after an end-of-sequence token.
     pub ignore_eos: bool,
+    /// Whether a wraparound only marks a completion, instead of failing it.
+    pub allows_wraparound: bool,
 }
 
 /// The result of [`complete_all`].
@@ -147,7 +149,9 @@ pub fn complete_all(
         bar.finish();
         outcome?;
     }
-    if let Some(index) = completions.iter().position(|it| it.has_wrapped) {
+    if let Some(index) = completions.iter().position(|it| it.has_wrapped)
+        && !generation.allows_wraparound
+    {
         return Err(RequestError::Wraparound {
             index,
             count: prompts.len(),
@@ -316,7 +320,8 @@ fn complete(
             completion.is_out_of_range = overflows.any.is_some();
             completion.has_wrapped = overflows.wrapped.is_some();
             let is_full = next.last || completion.ids.len() >= prompts[next.sequence].max_tokens;
-            if is_full || completion.has_wrapped || eos.contains(&next.id) {
+            let has_failed = completion.has_wrapped && !generation.allows_wraparound;
+            if is_full || has_failed || eos.contains(&next.id) {
                 generator.leave(next.sequence);
             } else {
                 continuing.push(next.sequence);

@@ -224,7 +224,13 @@ fn add_prove_args<'a>(
     let ids: Vec<String> = (0..args.prompt_tokens)
         .map(|i| ((17 + 31 * i) % vocab).to_string())
         .collect();
-    command.args(["prove", "--ids", &ids.join(","), "--ignore-eos"]);
+    command.args([
+        "prove",
+        "--ids",
+        &ids.join(","),
+        "--ignore-eos",
+        "--allow-wraparound",
+    ]);
     command.args([
         "--max-tokens",
         &args.max_tokens.to_string(),

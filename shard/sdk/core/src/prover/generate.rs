@@ -192,6 +192,7 @@ impl Prover {
             decoding: &request.decoding,
             masks: start_masks.as_ref().map(|it| it as &StartMasks<'_>),
             ignore_eos: request.ignore_eos,
+            allows_wraparound: request.allows_wraparound,
         };
         let tokens = self.with_devices(|devices| {
             complete_all(host, &model.folder, prompts, generation, remote, devices)

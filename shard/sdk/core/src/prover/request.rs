@@ -21,6 +21,7 @@ pub struct Request {
     pub(crate) decoding: Decoding,
     pub(crate) constraint: Option<Constraint>,
     pub(crate) ignore_eos: bool,
+    pub(crate) allows_wraparound: bool,
     pub(crate) long_answer: bool,
     pub(crate) device: DeviceChoice,
 }
@@ -41,6 +42,7 @@ impl Request {
             decoding: Decoding::default(),
             constraint: None,
             ignore_eos: false,
+            allows_wraparound: false,
             long_answer: false,
             device: DeviceChoice::Cpu,
         }
@@ -100,6 +102,14 @@ impl Request {
     #[must_use]
     pub fn logprobs(mut self, top_logprobs: Option<u32>) -> Self {
         self.decoding = self.decoding.with_top_logprobs(top_logprobs);
+        self
+    }
+
+    /// Delivers an answer even if a value of the model wraps around, which makes it meaningless. Use
+    /// this only to measure speed, as with random weights.
+    #[must_use]
+    pub fn allow_wraparound(mut self, is_allowed: bool) -> Self {
+        self.allows_wraparound = is_allowed;
         self
     }
 

@@ -168,7 +168,8 @@ impl Session<'_> {
         let request = Request::new(Prompt::Ids(prompt))
             .max_tokens(max_tokens as usize)
             .decoding(decoding)
-            .ignore_eos(true);
+            .ignore_eos(true)
+            .allow_wraparound(true);
         Ok(self.cluster.generate(&self.model, &request)?)
     }
 
