@@ -189,6 +189,30 @@ fn decoding_statement(model: &IntegerModel) -> PublicInput {
     ])
 }
 
+/// Returns a statement with token lists of format 7, whose lists grow.
+fn growing_statement(model: &IntegerModel) -> PublicInput {
+    let with = |options: &[(DecodingOption, f64)]| {
+        let add = |all: Decoding, &(option, value)| all.with_option(option, value).unwrap();
+        options.iter().fold(Decoding::new(Some(SAMPLING)), add)
+    };
+    let top_p = with(&[(DecodingOption::TopP, 0.7)]);
+    let penalised = with(&[
+        (DecodingOption::TopK, 101.0),
+        (DecodingOption::TopP, 0.9),
+        (DecodingOption::MinP, 0.05),
+        (DecodingOption::RepetitionPenalty, 1.3),
+    ]);
+    let odd = (1..VOCABULARY).step_by(2).collect();
+    let masks = vec![TokenMask::from_iter([3, 69]), TokenMask::free(), odd];
+    statement(&[
+        Answer::decoded(model, top_p.clone(), free(12)),
+        Answer::decoded(model, top_p.with_top_logprobs(Some(1)), masks),
+        Answer::decoded(model, with(&[(DecodingOption::MinP, 0.3)]), free(8)),
+        Answer::decoded(model, penalised, free(8)),
+        Answer::truncated(model, None),
+    ])
+}
+
 /// Returns a lean model with latents, a value norm and every kind of router and expert.
 fn model_with_experts() -> JointModel {
     let toy = Int16Toy {
@@ -234,6 +258,10 @@ fn files() -> Vec<(String, Vec<u8>)> {
         (
             "reference-3/decoding/format-4.obk".to_owned(),
             proof(&model, &adjusted),
+        ),
+        (
+            "reference-3/decoding/format-7.obk".to_owned(),
+            proof(&model, &growing_statement(&model.model)),
         ),
     ];
     for (input, format) in listed_statements(&model.model).iter().zip(1u32..) {

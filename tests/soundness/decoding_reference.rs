@@ -2,12 +2,13 @@
 //! bounded row with their definition.
 
 use obelysk_model::toy::{self, Int16Toy, Prng, int16_of};
-use obelysk_protocol::circuit::decoding::{Chooser, Decoding, DecodingOption};
+use obelysk_protocol::circuit::decoding::{Candidate, Chooser, Decoding, DecodingOption};
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::int16::LOGIT_TOP;
 use obelysk_protocol::circuit::lists::{self, BoundedRows, LogitBounds, SequenceLists, TokenMask};
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
 use obelysk_test_support::quick_or_long;
+use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
 const FRACTION: u8 = 20;
@@ -50,7 +51,7 @@ impl Position {
                 continue;
             }
             let value = match option {
-                DecodingOption::TopK => f64::from(rng.range(1, 100)),
+                DecodingOption::TopK => f64::from(rng.range(1, 130)),
                 DecodingOption::TopP => f64::from(rng.range(30, 99)) / 100.0,
                 DecodingOption::MinP => f64::from(rng.range(1, 30)) / 100.0,
                 DecodingOption::RepetitionPenalty => f64::from(rng.range(50, 200)) / 100.0,
@@ -84,7 +85,7 @@ impl Position {
         let chosen = self
             .chooser()
             .choose(index, &self.logits, self.mask.as_ref());
-        chosen.unwrap()
+        chosen.unwrap().id
     }
 
     /// Returns the logit of a token after the mask, the bias and the penalties.
@@ -183,16 +184,19 @@ fn a_ban_beats_any_logit_but_not_a_mask() {
     let decoding = Decoding::default().with_logit_bias([(0, -100.0)]).unwrap();
     let chooser = Chooser::new(&decoding, &MODEL, &[1], &[]).unwrap();
     let logits = [LOGIT_TOP as i32, -LOGIT_TOP as i32];
-    assert_eq!(chooser.choose(0, &logits, None), Some(1));
+    assert_eq!(chooser.choose(0, &logits, None), Some(1.into()));
     let only_banned = TokenMask::from_iter([0]);
-    assert_eq!(chooser.choose(0, &logits, Some(&only_banned)), Some(0));
+    assert_eq!(
+        chooser.choose(0, &logits, Some(&only_banned)),
+        Some(0.into())
+    );
 }
 
 #[test]
 fn a_bound_is_the_largest_logit_that_changes_no_candidate() {
-    for seed in 0..quick_or_long(40, 4000) {
+    for seed in 0..quick_or_long(60, 4000) {
         let mut position = Position::random(seed);
-        if !position.decoding.is_adjusted() {
+        if !position.decoding.is_adjusted() || position.decoding.has_growing_lists() {
             continue;
         }
         // Equal logits test the rule for ties, and extreme ones the clamping.
@@ -207,7 +211,7 @@ fn a_bound_is_the_largest_logit_that_changes_no_candidate() {
         let mut ids = position.prompt.clone();
         for index in 0..4 {
             let candidates = chooser.candidates(index, logits, mask.as_ref());
-            ids.extend(chooser.draw(index, &candidates));
+            ids.extend(chooser.draw(index, &candidates, mask.as_ref()));
             chooser.push(ids[ids.len() - 1]);
             bounded.candidates.push(candidates);
         }
@@ -244,5 +248,101 @@ fn a_bound_is_the_largest_logit_that_changes_no_candidate() {
             let is_largest = i64::from(bound) == LOGIT_TOP || !changes_nothing(bound + 1);
             assert!(is_largest, "{seed} {id}");
         }
+    }
+}
+
+/// Returns the statement of one token, whose row lists these candidates.
+fn statement(position: &Position, served: u32, mut candidates: Vec<Candidate>) -> PublicInput {
+    candidates.sort_by_key(|candidate| candidate.id);
+    let mut bounded = BoundedRows::new(&position.decoding);
+    bounded.candidates.push(candidates);
+    let mut lists = SequenceLists::masked(position.mask.iter().cloned().collect());
+    lists.bounded = Some(bounded);
+    PublicInput {
+        ids: [&position.prompt[..], &[served]].concat(),
+        sequences: vec![Sequence {
+            sampling: position.decoding.sampling(),
+            ..Sequence::greedy(position.prompt.len() as u32, 1)
+        }],
+        output: lists::encode(&[lists]),
+    }
+}
+
+#[test]
+fn a_growing_list_of_any_length_proves_only_the_token_of_the_whole_list() {
+    let mut short_lists = 0;
+    for seed in 0..quick_or_long(150, 20_000) {
+        let mut position = Position::random(seed);
+        if !position.decoding.has_growing_lists() {
+            continue;
+        }
+        position.completion.clear();
+        // Equal logits test the rule for ties.
+        let step = [1, 1 << FRACTION][seed as usize % 2];
+        position.logits.iter_mut().for_each(|it| *it -= *it % step);
+        let chooser = position.chooser();
+        let mask = position.mask.as_ref();
+        let mut ranked: Vec<_> = (0..VOCABULARY)
+            .filter(|&id| mask.is_none_or(|mask| mask.allows(id)))
+            .map(|id| Candidate::new(id, position.logits[id as usize]))
+            .collect();
+        let score = |candidate: &Candidate| position.float_logit(candidate.id);
+        ranked.sort_by(|a, b| score(b).total_cmp(&score(a)));
+        ranked.truncate(position.decoding.truncation().unwrap().top_k() as usize);
+        let expected = chooser.draw(0, &ranked, mask).unwrap();
+        let honest = chooser.choose(0, &position.logits, mask).unwrap();
+        assert_eq!(honest.id, expected, "{seed}");
+        short_lists += usize::from((honest.listed as usize) < ranked.len());
+
+        for count in 1..=ranked.len() {
+            let Some(served) = chooser.draw(0, &ranked[..count], mask) else {
+                continue;
+            };
+            let input = statement(&position, served, ranked[..count].to_vec());
+            let token = lists::head_rows(&input).unwrap()[0].bounded.unwrap();
+            let bounds = LogitBounds::new(&MODEL, &input).unwrap();
+            let is_provable = bounds.admits(token, &position.logits);
+            assert_eq!(
+                is_provable,
+                count >= honest.listed as usize,
+                "{seed} {count}"
+            );
+            assert!(!is_provable || served == expected, "{seed} {count}");
+
+            // The bounds leave the unlisted tokens no logits that would change the token.
+            let largest = bounds.of_tokens(token, 0, VOCABULARY as usize).unwrap();
+            let chosen = chooser.choose(0, &largest, mask).unwrap();
+            assert_eq!(chosen.id, served, "{seed} {count}");
+        }
+    }
+    assert!(short_lists > 10);
+}
+
+#[test]
+fn top_p_and_min_p_keep_thousands_of_equally_likely_tokens() {
+    const TOKENS: u32 = 4000;
+    let mut model = MODEL.clone();
+    model.vocab = TOKENS;
+    // The last quarter of the tokens is a little less likely than the rest.
+    let logit = |id| if id < 3000 { 0 } else { -(1 << FRACTION) / 10 };
+    let logits: Vec<i32> = (0..TOKENS).map(logit).collect();
+    for (option, value, kept) in [
+        (DecodingOption::TopP, 0.5, 1953),
+        (DecodingOption::MinP, 0.95, 3000),
+        (DecodingOption::TopK, 1000.0, 1000),
+    ] {
+        let draw = |seed| {
+            let decoding = Decoding::new(Some(Sampling {
+                temperature: 1000,
+                seed,
+            }));
+            let decoding = decoding.with_option(option, value).unwrap();
+            let chooser = Chooser::new(&decoding, &model, &[1], &[]).unwrap();
+            chooser.choose(0, &logits, None).unwrap().id
+        };
+        let drawn: BTreeSet<u32> = (0..200).map(draw).collect();
+        let last = *drawn.last().unwrap();
+        assert!(drawn.len() > 150, "{option:?}");
+        assert!((kept * 19 / 20..kept).contains(&last), "{option:?} {last}");
     }
 }

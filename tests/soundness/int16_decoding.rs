@@ -1,4 +1,4 @@
-//! Forges answers in token lists of format 4: their candidates, their bounds and their encoding. The
+//! Forges answers in token lists of the formats 4 and 7: their candidates, their bounds and their encoding. The
 //! proofs are exported for the second verifier, like those of `exported.rs`.
 
 use crate::aggregated_forger::NoCheat;
@@ -258,6 +258,89 @@ fn false_candidates_and_bounds_are_rejected() {
             proved("masked-sum", &forger_of_false(false_sum), VIOLATED),
         ],
     );
+}
+
+/// Returns the answers of one token that these options give with many seeds.
+fn answers_by_seed(options: &[(DecodingOption, f64)]) -> impl Iterator<Item = Answer> {
+    (0..100).map(|seed| {
+        let sampling = SAMPLING.map(|sampling| Sampling { seed, ..sampling });
+        Answer::unmasked(decoding(sampling, options), 1)
+    })
+}
+
+/// Claims that the likeliest token was drawn, and lists only that one.
+fn with_likeliest_token(mut answer: Answer) -> Answer {
+    let candidates = answer.candidates(0);
+    let best = *candidates.iter().max_by_key(|it| it.logit).unwrap();
+    *candidates = vec![best];
+    let given = GivenCompletion::new(PROMPT.to_vec(), vec![best.id]);
+    answer.given = given.decoded(answer.given.decoding().clone());
+    answer
+}
+
+#[test]
+fn a_growing_list_cannot_hide_the_drawn_token() {
+    let likeliest = Answer::unmasked(Decoding::default(), 1).token(0);
+    let top_p = || decoding(SAMPLING, &[(TopP, 0.6)]);
+    let masks = [all_but(&[3]), TokenMask::free(), all_but(&[likeliest])];
+    let honest = [
+        Answer::unmasked(top_p(), 4),
+        Answer::honest(top_p().with_top_logprobs(Some(1)), &masks),
+        Answer::unmasked(everything().with_option(TopK, 101.0).unwrap(), 3),
+        Answer::unmasked(decoding(SAMPLING, &[(MinP, 0.2)]), 4),
+        Answer::unmasked(everything(), 1),
+    ];
+    assert_eq!(lists::format(&statement(&honest)), Some(7));
+
+    // The list ends before the token that the noise selects.
+    let mut answers = answers_by_seed(&[(TopP, 0.99)]);
+    let unlikely = answers.find(|answer| answer.token(0) != likeliest).unwrap();
+    let cut_short = with_likeliest_token(unlikely);
+
+    // The list is right, but for the likeliest token.
+    let omitted = Answer::honest(top_p(), &[all_but(&[likeliest])]).with_masks(&[]);
+
+    check_and_export(
+        "growing",
+        &[
+            proved("honest", &forger(&honest), "Ok(())"),
+            proved("cut-short", &forger_of_false(cut_short), "Lookups"),
+            proved("omitted-candidate", &forger_of_false(omitted), "Lookups"),
+        ],
+    );
+}
+
+#[test]
+fn a_growing_list_must_decide_its_token() {
+    let honest = || answers_by_seed(&[(TopP, 0.6)]);
+    let pieces = prove(&forger(&[honest().next().unwrap()]), &GROUPS, &NoCheat);
+    let shortened = |mut answer: Answer| {
+        let served = answer.token(0);
+        let candidates = answer.candidates(0);
+        let last = candidates.iter().min_by_key(|it| it.logit)?.id;
+        candidates.retain(|it| it.id != last);
+        (last != served).then_some(answer)
+    };
+    // The other shortened lists decide a token, but the head refutes their bounds.
+    let model = CASE.model_descriptor();
+    let is_refused =
+        |answer: &Answer| lists::check(model, &statement(std::slice::from_ref(answer))).is_err();
+    let undecided = honest().filter_map(shortened).find(is_refused).unwrap();
+    let error = refusal(&pieces, undecided);
+    assert!(error.contains("do not decide its token"), "{error}");
+
+    // Each of the formats 4 and 7 has only its own top-k.
+    let growing = honest().next().unwrap();
+    let full = Answer::unmasked(everything(), 1);
+    for answer in [growing, full] {
+        let mut input = statement(&[answer]);
+        input.output[0] ^= 4 ^ 7;
+        assert!(lists::decode(&input).is_err());
+    }
+    let mut plain = Answer::unmasked(decoding(SAMPLING, &[(TopK, 100.0)]), 1);
+    plain.lists.truncation = decoding(SAMPLING, &[(TopK, 101.0)]).truncation();
+    let error = refusal(&pieces, plain);
+    assert!(error.contains("out of range"), "{error}");
 }
 
 /// Returns the reason why the verifier refuses a statement before it reads any proof.

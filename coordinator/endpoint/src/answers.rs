@@ -23,6 +23,8 @@ use group::{AnswerGroup, EndedAnswer};
 use obelysk_net::identity::unix_now;
 use obelysk_net::service::masks::MaskSource;
 use obelysk_net::watch::WatchExt as _;
+use obelysk_protocol::circuit::lists::max_candidates;
+use obelysk_protocol::circuit::lists::max_candidates;
 use obelysk_response::reply::{EncodedPrompt, Reply, ReplyDecoder, ReplyFormat, Request, Step};
 use obelysk_text::tokenizer::Tokenize;
 use serde_json::Value;
@@ -422,6 +424,8 @@ impl Generation {
         let mut events = completer.stream(request, masks);
         let mut has_failed = self.has_failed.subscribe();
         let mut ids = Vec::new();
+        let max_candidates = max_candidates(self.decoding.constraint.is_some());
+        let mut candidates = 0;
         loop {
             let event = tokio::select! {
                 event = events.next() => event.unwrap_or_else(|| Err(thread_stopped_error())),
@@ -444,6 +448,13 @@ impl Generation {
                         metrics.out_of_range_answers.inc();
                     }
                     continue;
+                }
+                Ok(Event::Listed(count)) => {
+                    candidates += count as usize;
+                    if candidates <= max_candidates {
+                        continue;
+                    }
+                    Err(ApiError::too_many_candidates(max_candidates))
                 }
                 Ok(Event::Token(token)) => Ok(Some(token)),
                 Ok(Event::MasksEnded) => match mask_failure.get() {

@@ -119,10 +119,14 @@ impl ClusterCompleter {
                     last,
                     out_of_range,
                     wrapped,
+                    listed,
                     ..
                 } => {
                     if out_of_range {
                         let _ = events.send(Ok(Event::OutOfRange));
+                    }
+                    if listed > 0 {
+                        let _ = events.send(Ok(Event::Listed(listed)));
                     }
                     if wrapped {
                         // Nothing is read after an error.

@@ -60,6 +60,8 @@ pub(crate) enum Event {
     Cached(usize),
     /// A value has left the model's calibrated range, so later tokens may not be the float model's.
     OutOfRange,
+    /// A proof lists this many candidates for the next token. Only lists that grow are reported.
+    Listed(u32),
     Token(Token),
     /// The source of masks has no next mask, so no token follows.
     MasksEnded,

@@ -54,6 +54,16 @@ impl ApiError {
         Self::new(StatusCode::BAD_REQUEST, "out_of_range", message)
     }
 
+    /// Creates the error of an answer whose growing lists would not fit a proof.
+    pub(crate) fn too_many_candidates(limit: usize) -> Self {
+        let message = obelysk_protocol::circuit::lists::ListsError::TooManyCandidates(limit);
+        Self::new(
+            StatusCode::BAD_REQUEST,
+            "too_many_candidates",
+            message.to_string(),
+        )
+    }
+
     /// Appends a sentence to the message.
     pub(crate) fn with_note(mut self, note: &str) -> Self {
         self.message = format!("{}. {note}", self.message.trim_end_matches('.'));

@@ -316,10 +316,10 @@ fn unsuitable_models_and_completions_are_refused_with_their_cause() {
     assert_says(
         &run(
             &home,
-            "prove --ids 1 --temperature 1 --top-k 101 --out p.obk",
+            "prove --ids 1 --temperature 1 --top-k 32769 --out p.obk",
         )
         .expect(2),
-        "from 0 to 100",
+        "from 0 to 32768",
     );
     assert_says(
         &run(&home, "prove --ids 1 --temperature 0 --top-k 5 --out p.obk").expect(2),

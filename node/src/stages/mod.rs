@@ -23,6 +23,7 @@ mod weights;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use obelysk_net::service::score::ScoredTokens;
 use obelysk_net::service::stages::{FromNode, UPLOAD_SERVICE, Upload};
 use obelysk_net::service::{self, ServiceError};
 use obelysk_runtime::inference::products::attach_for_node;
@@ -80,7 +81,8 @@ struct Outbox {
 
 impl Outbox {
     /// Queues a frame. If the stream has ended, the frame is discarded.
-    fn send(&self, frame: FromNode, payload: Vec<u8>) {
+    fn send(&self, mut frame: FromNode, mut payload: Vec<u8>) {
+        ScoredTokens::append_payload(frame.scored_mut(), &mut payload);
         self.activity.touch();
         let _ = self.frames.send((frame, payload));
     }

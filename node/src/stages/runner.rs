@@ -105,7 +105,10 @@ impl Runner {
                 let time = PassTime::new(timer.spent(), output.stage_time * busy_gpus);
                 record_pass(time);
                 let (mut out_of_range, mut wrapped) = (BTreeMap::new(), BTreeMap::new());
+                let mut listed = BTreeMap::new();
                 for chunk in &chunks {
+                    let sizes = own.stage.listed(chunk.sequence);
+                    listed.extend((!sizes.is_empty()).then(|| (chunk.sequence, sizes.to_vec())));
                     let rows = own.stage.overflows(chunk.sequence);
                     out_of_range.extend(rows.any.map(|row| (chunk.sequence, row)));
                     wrapped.extend(rows.wrapped.map(|row| (chunk.sequence, row)));
@@ -119,6 +122,7 @@ impl Runner {
                         time: Some(time),
                         out_of_range,
                         wrapped,
+                        listed,
                     },
                     to_payload(&output.values),
                 );

@@ -150,7 +150,7 @@ impl LazyStatement {
         if model.descriptor.generates() && !input.output.is_empty() {
             let needs_format_4 = matches!(
                 lists::format(&input),
-                Some(lists::DECODING_FORMAT | PADDED_FORMAT)
+                Some(lists::DECODING_FORMAT | lists::GROWING_FORMAT | PADDED_FORMAT)
             );
             lists::check_registration(model, needs_format_4)?;
         }

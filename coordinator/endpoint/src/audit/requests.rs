@@ -15,7 +15,7 @@ use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use obelysk_response::reply::{
     Abilities, Api, Dialect, EncodedPrompt, EndTokens, OLDEST_VERIFIER, Prompt, Request,
     RequestError, RequestRules, TOKEN_LIMITS, VerifierLevel, has_one_reading, is_only_for_messages,
-    read_request, translate_saved,
+    read_request, translate_saved, with_earlier_top_k,
 };
 use obelysk_response::schema::Constraint;
 use obelysk_response::warnings::{WarningCode, Warnings};
@@ -100,8 +100,17 @@ impl CheckedEntry<'_> {
         let seed = self.decoding.sampling().map_or(0, |logged| logged.seed);
         let sampling = request.sampling().map(|it| Sampling { seed, ..it });
         let requested = request.decoding.sampled(sampling);
+        let requested = match self.has_earlier_top_k(request) {
+            true => with_earlier_top_k(requested),
+            false => requested,
+        };
         let ends = request.decoding.ends.first_difference(&self.ends);
         requested.first_difference(&self.decoding).or(ends)
+    }
+
+    /// Whether the entry may be of an earlier release, at which the request implies a smaller top-k.
+    fn has_earlier_top_k(&self, request: &Request) -> bool {
+        request.decoding.parameters.has_implied_top_k() && !self.decoding.has_growing_lists()
     }
 
     /// Whether the entry's content is constrained as requested. The rules for calls and reasoning
@@ -479,7 +488,8 @@ impl<'a> Matcher<'a> {
         let mut options = DecodingOption::ALL.iter().map(|option| option.name());
         let is_waived = |name| request.ignores(name) && !recorded.request.ignores(name);
         let lacks_limit = TOKEN_LIMITS.iter().any(|name| request.ignores(name));
-        self.ignored_options += usize::from(options.any(is_waived) || lacks_limit);
+        self.ignored_options +=
+            usize::from(options.any(is_waived) || lacks_limit || entry.has_earlier_top_k(request));
         // The comparison with a receipt covers this.
         if (request.has_strict_tools || recorded.request.has_strict_tools)
             && !self.clients.has_receipts

@@ -268,7 +268,12 @@ impl BatchLoop<'_> {
     }
 
     fn deliver(&mut self, token: NextToken, mask_deadline: Instant) {
-        let NextToken { sequence, id, last } = token;
+        let NextToken {
+            sequence,
+            id,
+            last,
+            listed,
+        } = token;
         let Some(completion) = self.running.get_mut(&sequence) else {
             return;
         };
@@ -283,6 +288,9 @@ impl BatchLoop<'_> {
         let overflows = self.generator.overflows(sequence);
         if overflows.any.is_some() {
             let _ = completion.events.send(Ok(Event::OutOfRange));
+        }
+        if listed > 0 {
+            let _ = completion.events.send(Ok(Event::Listed(listed)));
         }
         let event = match overflows.wrapped {
             Some(_) => Err(ApiError::wraparound()),

@@ -5,7 +5,9 @@ use super::batch::Batch;
 use crate::model::Model;
 use crate::scoring;
 use crate::upstream::MAX_USUAL_TOLERANCE;
-use obelysk_protocol::circuit::lists::{self, MAX_LONG_MASK_VALUES, MAX_MASK_VALUES};
+use obelysk_protocol::circuit::lists::{
+    self, MAX_LONG_MASK_VALUES, MAX_MASK_VALUES, MAX_OUTPUT_VALUES,
+};
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::{CompletionScore, Rejection, Verdict, VerifyOptions, verify};
@@ -60,6 +62,12 @@ pub fn measure_batch(model: &Model, batch: &mut Batch) -> Result<(), ProveError>
             );
         }
         batch.measured.push(measured);
+    }
+    // As above, each answer's lists fit by themselves.
+    if batch.sequences.len() > 1 && lists::encode(&batch.lists()).len() > MAX_OUTPUT_VALUES {
+        return Err(ProveError::Failed(
+            "the token lists need several proofs".to_owned(),
+        ));
     }
     Ok(())
 }

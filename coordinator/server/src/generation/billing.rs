@@ -224,6 +224,7 @@ mod tests {
                 speculated: false,
                 out_of_range: false,
                 wrapped: false,
+                listed: 0,
             };
             total.add(&meter.count(&token).unwrap());
         }

@@ -7,13 +7,13 @@ use std::time::Duration;
 use obelysk_net::error::TransportError;
 use obelysk_net::identity::{Id, NodeKeyId};
 use obelysk_net::service::generate::{DraftSource, Prompt, Request, Update};
-use obelysk_net::service::score::MAX_REQUEST_TOKENS;
+use obelysk_net::service::score::{MAX_REQUEST_TOKENS, ScoredTokens, request_tokens};
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::circuit::decoding::DecodingError;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
-use obelysk_protocol::circuit::lists::{self, ListsError, MAX_TOP_K};
+use obelysk_protocol::circuit::lists::{self, ListsError, MAX_FULL_TOP_K};
 use tokio::sync::{mpsc, oneshot};
 
 use super::billing::TokenMeter;
@@ -134,7 +134,7 @@ pub(crate) async fn serve_generate(
             _ = send.stopped() => None,
             _ = gate.wait_until(|gate| matches!(gate, SchedulerGate::Closed(_))) => None,
         };
-        let update = match update.map(|update| demand.explain(update)) {
+        let mut update = match update.map(|update| demand.explain(update)) {
             // The client may be of an earlier release, which cannot read this frame.
             Some(Update::Unavailable(reason)) if !is_scoring => Update::Failed(reason),
             Some(update) => update,
@@ -143,13 +143,16 @@ pub(crate) async fn serve_generate(
         if let Some(usage) = meter.count(&update) {
             shared.accounts.charge(owner, Some(request.model.0), &usage);
         }
-        if let Update::Scored { prompt, part } = &update
-            && let Some(Some(check)) = draw_checks.get_mut(*prompt)
-            && let Some(draw) = check.observe(part)
-        {
-            Rerun::start(shared, request.model.0, owner, draw);
+        let mut payload = Vec::new();
+        if let Update::Scored { prompt, part } = &mut update {
+            if let Some(Some(check)) = draw_checks.get_mut(*prompt)
+                && let Some(draw) = check.observe(part)
+            {
+                Rerun::start(shared, request.model.0, owner, draw);
+            }
+            ScoredTokens::append_payload(std::slice::from_mut(part), &mut payload);
         }
-        service::send(send, &update, &[]).await?;
+        service::send(send, &update, &payload).await?;
         if let Some(reader) = &mut mask_reader {
             reader.advance(&update);
         }
@@ -187,7 +190,9 @@ enum RequestError {
     Masks,
     #[error(transparent)]
     Prompt(#[from] PromptError),
-    #[error("a request scores at most {MAX_REQUEST_TOKENS} tokens, and lists {MAX_TOP_K} for each")]
+    #[error(
+        "a request scores at most {MAX_REQUEST_TOKENS} tokens, and lists {MAX_FULL_TOP_K} for each"
+    )]
     TooManyScored,
     #[error(transparent)]
     Decoding(#[from] DecodingError),
@@ -254,8 +259,8 @@ fn validate_decodings(descriptor: &Descriptor, prompts: &[Prompt]) -> Result<(),
             continue;
         }
         lists::check_descriptor(descriptor)?;
-        tokens += text.ids.len() + text.completion.len();
-        if tokens > MAX_REQUEST_TOKENS || decoding.top_logprobs() > Some(MAX_TOP_K) {
+        tokens += request_tokens(text);
+        if tokens > MAX_REQUEST_TOKENS || decoding.top_logprobs() > Some(MAX_FULL_TOP_K) {
             return Err(RequestError::TooManyScored);
         }
     }

@@ -197,6 +197,7 @@ impl Deployment {
                 time,
                 out_of_range,
                 wrapped,
+                listed,
                 ..
             } => {
                 if let Some(sent) = self.sent_passes.remove(&(id, pass)) {
@@ -218,6 +219,7 @@ impl Deployment {
                     return;
                 };
                 replica.note_out_of_range(&out_of_range, &wrapped);
+                replica.note_listed(listed);
                 replica
                     .handle_output(id, pass, payload, scored)
                     .map_err(|error| error.to_string())
@@ -280,6 +282,7 @@ impl Deployment {
                 speculated,
                 out_of_range,
                 wrapped,
+                listed,
             } => {
                 self.layout.note_token();
                 self.extend_draft(sequence, id, last);
@@ -290,6 +293,7 @@ impl Deployment {
                     speculated,
                     out_of_range,
                     wrapped,
+                    listed,
                 });
             }
             PipelineOutput::Scored {

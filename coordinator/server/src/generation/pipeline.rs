@@ -75,6 +75,8 @@ pub(super) enum PipelineOutput {
         out_of_range: bool,
         /// Whether it has wrapped one.
         wrapped: bool,
+        /// The size of the token's list, if its lists grow.
+        listed: u32,
     },
     Scored {
         sequence: u64,
@@ -133,6 +135,8 @@ struct Sequence {
     first_out_of_range: Option<usize>,
     /// The same for wrapped values alone.
     first_wrapped: Option<usize>,
+    /// The sizes of the growing lists of the tokens in the last stage's response.
+    listed: Vec<u32>,
     outputs: Outputs,
 }
 
@@ -333,6 +337,7 @@ impl Pipeline {
                 is_repeat,
                 first_out_of_range: None,
                 first_wrapped: None,
+                listed: Vec::new(),
                 outputs: Outputs::default(),
             },
         );
@@ -652,6 +657,15 @@ impl Pipeline {
         }
     }
 
+    /// Records the sizes of the growing lists of the tokens that the last stage is returning.
+    pub(super) fn note_listed(&mut self, listed: BTreeMap<u64, Vec<u32>>) {
+        for (number, sizes) in listed {
+            if let Some(sequence) = self.sequences.get_mut(&number) {
+                sequence.listed = sizes;
+            }
+        }
+    }
+
     /// Handles a node's response to a pass. Responses to passes of an earlier route are ignored.
     ///
     /// # Errors
@@ -850,6 +864,7 @@ impl Pipeline {
         // The row may be that of a rejected draft. Any other is reported again with the next pass.
         let first_out_of_range = sequence.first_out_of_range.take_if(|_| !chosen.is_empty());
         let first_wrapped = sequence.first_wrapped.take_if(|_| !chosen.is_empty());
+        let listed = std::mem::take(&mut sequence.listed);
         for (i, &id) in chosen.iter().take(accepted + 1).enumerate() {
             sequence.sent_rows = sequence.tokens.len();
             sequence.done_rows = sequence.tokens.len();
@@ -872,6 +887,7 @@ impl Pipeline {
                 speculated: i > 0,
                 out_of_range: first_out_of_range.is_some_and(|row| row < sequence.done_rows),
                 wrapped: first_wrapped.is_some_and(|row| row < sequence.done_rows),
+                listed: listed.get(i).copied().unwrap_or(0),
             });
             if is_last {
                 self.cancel(number);

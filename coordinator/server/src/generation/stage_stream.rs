@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use obelysk_net::identity::Id;
+use obelysk_net::service::score::ScoredTokens;
 use obelysk_net::service::stages::{FromNode, MAX_PASS_BYTES, MAX_PASS_ROWS, ToNode};
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
@@ -145,7 +146,7 @@ async fn read_frames(
     host: HostId,
     recv: &mut RecvStream,
 ) -> Result<(), ServiceError> {
-    while let Some((frame, length)) = service::receive_header(recv).await? {
+    while let Some((mut frame, length)) = service::receive_header::<FromNode>(recv).await? {
         let limit = match &frame {
             FromNode::Output { model, .. }
             | FromNode::Rows { model, .. }
@@ -154,12 +155,14 @@ async fn read_frames(
                 as u64,
             _ => 0,
         };
-        if length > limit.min(MAX_PASS_BYTES) {
+        let lists_bytes = ScoredTokens::payload_bytes(frame.scored_mut()) as u64;
+        if length > limit.saturating_add(lists_bytes).min(MAX_PASS_BYTES) {
             return Err(ServiceError::Invalid(format!(
                 "a payload of {length} bytes"
             )));
         }
-        let payload = service::receive_payload(recv, length).await?;
+        let mut payload = service::receive_payload(recv, length).await?;
+        ScoredTokens::take_payload(frame.scored_mut(), &mut payload)?;
         shared
             .generation
             .send(Event::Frame {

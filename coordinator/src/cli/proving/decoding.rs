@@ -14,11 +14,10 @@ use std::path::PathBuf;
 /// The options of a decoding, apart from its temperature and seed.
 #[derive(Debug, Args)]
 pub struct DecodingArgs {
-    /// Sample only from the K most probable tokens, at most 100; 0 sets no limit.
+    /// Sample only from the K most probable tokens, at most 32768; 0 sets no limit.
     #[arg(long, value_name = "K", requires = "temperature")]
     top_k: Option<u32>,
-    /// Sample only from the most probable tokens whose probabilities add up to P. Only the top 64
-    /// tokens count, or the top K with `--top-k`.
+    /// Sample only from the most probable tokens whose probabilities add up to P.
     #[arg(
         long,
         value_name = "P",
@@ -26,8 +25,7 @@ pub struct DecodingArgs {
         allow_negative_numbers = true
     )]
     top_p: Option<f64>,
-    /// Sample only from the tokens that are at least P times as probable as the best one. Only the
-    /// top 64 tokens count, or the top K with `--top-k`.
+    /// Sample only from the tokens that are at least P times as probable as the best one.
     #[arg(
         long,
         value_name = "P",

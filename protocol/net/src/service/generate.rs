@@ -14,7 +14,7 @@ use obelysk_protocol::circuit::{Sampling, Sequence};
 use serde::{Deserialize, Serialize};
 
 use super::masks::{MASKS_AHEAD, MaskSource, send_mask};
-use super::score::{ScoredTokens, Scoring};
+use super::score::{MAX_LISTS_BYTES, ScoredTokens, Scoring, is_zero};
 use super::stages::SamplingParams;
 use super::{Dialer, LeaderStream, ServiceError, receive, send};
 use crate::error::TransportError;
@@ -280,6 +280,9 @@ pub enum Update {
         /// Whether such a value wrapped around, so that the token says nothing about the float model's.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         wrapped: bool,
+        /// Number of candidates that a proof lists for the token, if its lists grow.
+        #[serde(default, skip_serializing_if = "is_zero")]
+        listed: u32,
     },
     /// A prompt starts from rows that the nodes already have. Only a prompt with a
     /// [scope](Prompt::cache_scope) gets this.
@@ -434,9 +437,12 @@ async fn stream_completions(
             let _ = send_mask(&mut stream.send, &mask).await;
             sent_mask = Some(mask);
         }
-        let (update, _) = receive(&mut stream.recv, 0)
+        let (mut update, mut payload) = receive(&mut stream.recv, MAX_LISTS_BYTES)
             .await?
             .ok_or(TransportError::Truncated("before the last token"))?;
+        if let Update::Scored { part, .. } = &mut update {
+            ScoredTokens::take_payload(std::slice::from_mut(part), &mut payload)?;
+        }
         match &update {
             Update::Token {
                 prompt,

@@ -11,7 +11,7 @@
 use std::ops::Range;
 
 use obelysk_protocol::circuit::decoding::{Decoding, DecodingError};
-use obelysk_protocol::circuit::descriptor::MAX_SEQUENCES;
+use obelysk_protocol::circuit::descriptor::{MAX_SEQUENCES, MAX_TOKENS};
 use obelysk_protocol::circuit::lists::{
     self, ListsError, SequenceLists, Truncation, TruncationError,
 };
@@ -24,9 +24,11 @@ use super::{Dialer, ServiceError};
 
 /// The service's name.
 pub const SERVICE: &str = "score/1";
-/// Maximum number of tokens in the scored texts of one request. A token's lists have less than
-/// 2 KiB, so this bounds the responses that a slow client leaves with the coordinator.
+/// Maximum [size](request_tokens) of the scored texts of one request. A token's lists have less than
+/// 4 KiB on average, so this bounds the responses that a slow client leaves with the coordinator.
 pub const MAX_REQUEST_TOKENS: usize = 1 << 16;
+/// Maximum size of the lists of one [`ScoredTokens`].
+pub const MAX_LISTS_BYTES: u64 = (lists::MAX_OUTPUT_VALUES * size_of::<i64>()) as u64;
 /// Maximum number of words in the decodings of one request. With its tokens, they fit a header.
 const MAX_REQUEST_WORDS: usize = 1 << 17;
 
@@ -46,6 +48,21 @@ pub struct Scoring {
     /// reuse its matrix products, if they have run it for this credential.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_repeat: bool,
+    /// The number of candidates in the bounded rows of those tokens.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    listed: usize,
+}
+
+pub(super) fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// Returns what a scored text counts towards [`MAX_REQUEST_TOKENS`]. Growing lists can be as long in a
+/// short completion as in the longest.
+#[must_use]
+pub fn request_tokens(text: &Prompt) -> usize {
+    let grows = text.decoding().is_ok_and(|it| it.has_growing_lists());
+    (text.ids.len() + text.completion.len()).max(if grows { MAX_TOKENS } else { 0 })
 }
 
 impl Scoring {
@@ -60,6 +77,7 @@ impl Scoring {
             top_logprobs,
             done: 0,
             is_repeat: false,
+            listed: 0,
         }
     }
 
@@ -112,6 +130,10 @@ pub struct ScoredTokens {
     /// Their lists, encoded as in a statement whose only completion is these tokens. They lack the
     /// masks and the options of bounded rows, which the receiver has, and which could overflow a header.
     lists: Vec<i64>,
+    /// Growing lists could overflow it too, so they travel at the end of the frame's payload. This is
+    /// then their number of values.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    payload_values: usize,
     /// The token at which scoring ended without a result.
     too_far: Option<TooFar>,
 }
@@ -120,14 +142,46 @@ impl ScoredTokens {
     /// Encodes a result. Its lists count tokens from the start of `tokens`.
     #[must_use]
     pub fn new(tokens: Range<usize>, mut result: Result<SequenceLists, TooFar>) -> Self {
+        let mut grows = false;
         if let Some(rows) = result.as_mut().ok().and_then(|it| it.bounded.as_mut()) {
-            rows.rules = Decoding::default();
+            grows = std::mem::take(&mut rows.rules).has_growing_lists();
         }
+        let too_far = result.as_ref().err().copied();
+        let lists = lists::encode(result.ok().as_slice());
         Self {
             tokens,
-            too_far: result.as_ref().err().copied(),
-            lists: lists::encode(result.ok().as_slice()),
+            too_far,
+            payload_values: if grows { lists.len() } else { 0 },
+            lists,
         }
+    }
+
+    /// Moves the lists that do not travel in a frame's header to the end of its payload.
+    pub fn append_payload(parts: &mut [Self], payload: &mut Vec<u8>) {
+        for part in parts.iter_mut().filter(|part| part.payload_values > 0) {
+            payload.extend(part.lists.drain(..).flat_map(i64::to_le_bytes));
+        }
+    }
+
+    /// Returns the number of bytes that these parts announce at the end of their frame's payload.
+    #[must_use]
+    pub fn payload_bytes(parts: &[Self]) -> usize {
+        let bytes = |part: &Self| part.payload_values.saturating_mul(size_of::<i64>());
+        parts.iter().map(bytes).fold(0, usize::saturating_add)
+    }
+
+    /// Undoes [`Self::append_payload`].
+    ///
+    /// # Errors
+    /// The payload is too short.
+    pub fn take_payload(parts: &mut [Self], payload: &mut Vec<u8>) -> Result<(), ListsError> {
+        let start = payload.len().checked_sub(Self::payload_bytes(parts));
+        let bytes = payload.split_off(start.ok_or(ListsError::Malformed("they are cut off"))?);
+        let mut values = bytes.as_chunks().0.iter().copied().map(i64::from_le_bytes);
+        for part in parts.iter_mut().filter(|part| part.payload_values > 0) {
+            part.lists = values.by_ref().take(part.payload_values).collect();
+        }
+        Ok(())
     }
 
     /// Returns the token at which scoring ended without a result.
@@ -173,8 +227,12 @@ impl ScoredTokens {
         }
         text.masks.drain(..self.tokens.len().min(text.masks.len()));
         scoring.done = self.tokens.end;
+        scoring.listed = scoring.listed.saturating_add(lists.candidate_count());
         text.scoring = Some(scoring);
-        text.finished = self.too_far.is_some() || scoring.done == text.completion.len();
+        // No proof has room for more, and the client sees that in the lists so far.
+        let is_too_long = scoring.listed > lists::max_candidates(text.is_masked);
+        text.finished =
+            self.too_far.is_some() || is_too_long || scoring.done == text.completion.len();
         Ok(lists)
     }
 }
@@ -223,7 +281,7 @@ fn texts_per_request(texts: &[Prompt]) -> usize {
     let mut tokens = 0;
     let mut words = 0;
     let fitting = texts.iter().take(MAX_SEQUENCES).take_while(|text| {
-        tokens += text.ids.len() + text.completion.len();
+        tokens += request_tokens(text);
         words += text.decoding_words.as_ref().map_or(0, Vec::len);
         !text.is_masked && tokens <= MAX_REQUEST_TOKENS && words <= MAX_REQUEST_WORDS
     });

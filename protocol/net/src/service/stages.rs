@@ -468,6 +468,9 @@ pub enum FromNode {
         /// The same for wrapped values alone, which releases before 0.3.0 do not report.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         wrapped: BTreeMap<u64, usize>,
+        /// For each sequence whose lists grow, the size of the list of each token in the payload.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        listed: BTreeMap<u64, Vec<u32>>,
     },
     /// A [`ToNode::Rerun`] has ended. The payload is its result.
     Rerun {
@@ -485,6 +488,20 @@ pub enum FromNode {
         /// Cause and remedy.
         reason: String,
     },
+}
+
+impl FromNode {
+    /// Returns the token lists in the frame.
+    pub fn scored_mut(&mut self) -> &mut [ScoredTokens] {
+        match self {
+            Self::Output { scored, .. }
+            | Self::Rerun {
+                scored: Some(scored),
+                ..
+            } => scored,
+            _ => &mut [],
+        }
+    }
 }
 
 /// The header of an upload, whose payload is a hidden state, encoded like the result of a forward

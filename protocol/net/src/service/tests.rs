@@ -52,6 +52,7 @@ fn headers_match_golden_bytes() {
             last: true,
             speculated: false,
             out_of_range: false,
+            listed: Default::default(),
             wrapped: false,
         },
     );
@@ -205,6 +206,7 @@ fn headers_match_golden_bytes() {
                 gpu_us: 3,
             }),
             out_of_range: std::collections::BTreeMap::new(),
+            listed: Default::default(),
             wrapped: std::collections::BTreeMap::new(),
         },
     ] {

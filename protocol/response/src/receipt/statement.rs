@@ -92,6 +92,7 @@ impl Receipt {
         Terms {
             level: self.oldest_verifier,
             default_sampling: self.default_sampling,
+            ignores_token_limits: false,
         }
     }
 

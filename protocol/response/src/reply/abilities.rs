@@ -53,8 +53,9 @@ impl Abilities {
         kind: Kind,
         options: TokenOptions,
         sampling: Option<Sampling>,
+        is_strict: bool,
     ) -> Result<AnswerDecoding, RequestError> {
-        let mut parameters = self.take_options(fields, Decoding::new(sampling));
+        let mut parameters = self.take_options(fields, Decoding::new(sampling), is_strict);
         if let Some(biases) = fields.effective(LOGIT_BIAS).filter(|_| self.can_compose) {
             let invalid = |text| RequestError::invalid_field("invalid_value", LOGIT_BIAS, text);
             parameters = with_logit_bias(parameters, biases).map_err(invalid)?;
@@ -74,16 +75,27 @@ impl Abilities {
     }
 
     /// Adds the options that are supported and in range, and consumes them.
-    fn take_options(self, fields: &mut Fields, mut decoding: Decoding) -> Decoding {
+    fn take_options(
+        self,
+        fields: &mut Fields,
+        mut decoding: Decoding,
+        is_strict: bool,
+    ) -> Decoding {
         let all = DecodingOption::ALL.iter().copied();
         let supported = all.filter(|option| option.is_released() || self.can_compose);
         let (limits, others): (Vec<_>, Vec<_>) = supported.partition(|it| it.needs_sampling());
         // The limits on the candidates apply together or not at all. Without a top-k that is too
         // large, the others would imply a smaller one.
+        let has_lists_for = |limited: &Decoding| {
+            // A stored answer may have the smaller top-k that earlier releases implied.
+            let may_be_stored = !is_strict && limited.has_implied_top_k();
+            self.can_compose || !limited.has_growing_lists() || may_be_stored
+        };
         if self.can_truncate
             && decoding.sampling().is_some()
             && let Ok(limited) = with_options(&decoding, &limits, fields)
             && limited.truncation().is_some()
+            && has_lists_for(&limited)
         {
             decoding = limited;
             fields.remove(limits.iter().map(|option| option.name()));

@@ -55,7 +55,7 @@ impl AnswerDecoding {
             let is_text = constraint.has_content() && constraint.schema().is_empty();
             is_text || !self.parameters.is_plain()
         };
-        self.parameters.is_adjusted() || self.constraint.as_ref().is_some_and(is_new)
+        self.parameters.needs_bounds(false) || self.constraint.as_ref().is_some_and(is_new)
     }
 
     /// Returns the parameters with one answer's temperature and seed.
@@ -105,6 +105,14 @@ impl From<Decoding> for AnswerDecoding {
             ..Self::default()
         }
     }
+}
+
+/// Gives a decoding the top-k that a top-p or a min-p implied before release 0.3.0. Stored responses
+/// and logs have it.
+#[must_use]
+pub fn with_earlier_top_k(decoding: Decoding) -> Decoding {
+    let earlier = decoding.clone().with_option(DecodingOption::TopK, 64.0);
+    earlier.unwrap_or(decoding)
 }
 
 /// Returns the names of the options and of the bias.

@@ -54,7 +54,7 @@ pub use api::Api;
 pub use call_ids::call_id;
 pub use decoder::{ReplyDecoder, ReplyFormat, Step};
 #[doc(hidden)]
-pub use decoding::{AnswerDecoding, options_json, parameters_json};
+pub use decoding::{AnswerDecoding, options_json, parameters_json, with_earlier_top_k};
 pub use default_sampling::{DefaultSampling, DefaultSamplingError};
 pub use dialect::Dialect;
 pub use encoders::{

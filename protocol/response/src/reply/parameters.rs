@@ -161,8 +161,9 @@ const NO_TRUNCATION: &str = "prompts are not truncated: shorten the prompt in th
 const NO_TEMPLATE: &str = "only the template that the model id covers is used: remove it";
 const ONLY_GREEDY: &str =
     "this server gives only this model's greedy answer: set `temperature` to 0";
-const NO_LIMITS: &str = "`top_k` can be at most 100, and the limits on sampling need an int16 decoder \
-                         with public weights and layer groups, which no upstream serves";
+const NO_LIMITS: &str = "`top_k` can be at most 32768, and the limits on sampling need an int16 decoder \
+                         with public weights, which no upstream serves. Without layer groups, it \
+                         also needs a `top_k` of at most 100, and takes no `min_p`";
 const NO_REPETITION: &str = "it must be from 0.1 to 10, and needs an int16 decoder with public \
                              weights and layer groups, which no upstream serves";
 const FIXED_TEXT: &str = "a proof fixes how an answer's tokens become text: remove it, and use \

@@ -166,6 +166,7 @@ impl Request {
         Terms {
             level: is_announced.then_some(self.level),
             default_sampling: self.default_sampling,
+            ..Terms::default()
         }
     }
 
@@ -305,7 +306,13 @@ pub fn read_request(
     let sampling = abilities
         .logit_fraction
         .and_then(|fraction| fields.take_sampling(fraction, rules.random_seed));
-    let mut decoding = abilities.take_decoding(&mut fields, kind, token_options, sampling)?;
+    let mut decoding = abilities.take_decoding(
+        &mut fields,
+        kind,
+        token_options,
+        sampling,
+        rules.strict_parameters,
+    )?;
     decoding.constraint = token_choices;
     let seed_source = if sampling.is_some() {
         fields.take_seed_source(has_seed)?

@@ -26,6 +26,8 @@ pub struct Terms {
     pub level: Option<VerifierLevel>,
     /// The default sampling that was applied.
     pub default_sampling: Option<DefaultSampling>,
+    /// Whether the server is taken for one before release 0.3.0, which ignores the limits on tokens.
+    pub(crate) ignores_token_limits: bool,
 }
 
 /// A request as its server read it.
@@ -52,6 +54,7 @@ impl Terms {
         Some(Self {
             level: Option::deserialize(&claims[OLDEST_VERIFIER]).ok()?,
             default_sampling: sampling.map(DefaultSampling::from_json).transpose().ok()?,
+            ignores_token_limits: false,
         })
     }
 
@@ -65,8 +68,14 @@ impl Terms {
             all.extend(samplings.map(|default_sampling| Self {
                 level,
                 default_sampling,
+                ignores_token_limits: false,
             }));
         }
+        let earlier = all.iter().map(|&terms| Self {
+            ignores_token_limits: true,
+            ..terms
+        });
+        all.extend(earlier.collect::<Vec<_>>());
         all.push(Self::default());
         all
     }
@@ -102,6 +111,7 @@ impl Terms {
         };
         let abilities = Abilities {
             default_sampling: self.default_sampling,
+            can_limit_tokens: abilities.can_limit_tokens && !self.ignores_token_limits,
             ..abilities
         };
         read_request(kind, body, rules, |_| abilities)

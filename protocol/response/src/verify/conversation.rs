@@ -43,7 +43,7 @@ pub(super) fn greedy_tokens(
     first_row: usize,
     limit: usize,
 ) -> Option<usize> {
-    let is_raw = score.masks().is_empty() && !score.decoding().is_adjusted();
+    let is_raw = score.masks().is_empty() && !score.decoding().needs_bounds(false);
     let tokens = score.tokens().get(first_row..).filter(|_| is_raw)?;
     let own = tokens
         .iter()
@@ -63,13 +63,13 @@ pub enum TurnDecoding {
 }
 
 impl TurnDecoding {
-    /// Returns `None` if a conversation's proof cannot cover such a turn. Without top-k, any token
+    /// Returns `None` if a conversation's proof cannot cover such a turn. Without a small top-k, any token
     /// of the vocabulary can be sampled, and a list has only a few. A penalty or a bias can likewise
     /// select a token that is not listed.
     #[must_use]
     pub fn new(decoding: &Decoding) -> Option<Self> {
         match (decoding.sampling(), decoding.truncation()) {
-            _ if decoding.is_adjusted() => None,
+            _ if decoding.needs_bounds(false) => None,
             (None, None) => Some(Self::Greedy),
             (Some(sampling), Some(truncation)) => Some(Self::Truncated(sampling, truncation)),
             _ => None,

@@ -7,6 +7,7 @@ use super::{Exchange, MAX_SKEW_SECONDS, VerifiedChoice, VerifiedMessage};
 use crate::loaded_tokenizer::LoadedTokenizer;
 use crate::reply::{
     Abilities, Dialect, EncodedPrompt, Kind, Request, RequestError, STRICT, Terms, VerifierLevel,
+    with_earlier_top_k,
 };
 use crate::schema::{Constraint, Vocabulary};
 use crate::warnings::{WarningCode, Warnings};
@@ -123,6 +124,8 @@ pub(super) struct Replay<'a> {
     pub declined_sampling: bool,
     /// The parameters that even a server that declines nothing would ignore.
     unobeyable: Vec<String>,
+    /// Whether the request is read with the top-k that earlier releases implied.
+    has_earlier_top_k: bool,
 }
 
 fn refused(error: RequestError) -> ResponseError {
@@ -219,7 +222,7 @@ impl<'a> Replay<'a> {
             ..Abilities::ALL
         };
         let is_ignored = |name: &str| exchange.declares_ignored(name);
-        let served = terms
+        let mut served = terms
             .read_as_served(
                 exchange.kind,
                 &exchange.body,
@@ -232,10 +235,18 @@ impl<'a> Replay<'a> {
         if served.request.answer_prompts().count() != exchange.choice_count {
             return Err(malformed("it does not have the requested number of choices").into());
         }
+        let parameters = &mut served.request.decoding.parameters;
+        let mut scores = model.verdicts.iter().flat_map(Verdict::scores);
+        let has_earlier_top_k = parameters.has_implied_top_k()
+            && !scores.any(|score| score.decoding().has_growing_lists());
+        if has_earlier_top_k {
+            *parameters = with_earlier_top_k(parameters.clone());
+        }
         Ok(Self {
             exchange,
             model,
             terms,
+            has_earlier_top_k,
             declined_sampling: served.request.ignored != served.unobeyable,
             unobeyable: served.unobeyable,
             prompts: model.encode(&served.request, dialect, exchange.created)?,
@@ -359,6 +370,12 @@ impl<'a> Replay<'a> {
             WarningCode::DEFAULT_SAMPLING,
             self.lacks_default_sampling(),
             "the server chose not to apply the default sampling that you expect: send a temperature",
+        );
+        warn(
+            WarningCode::WAIVED_PARAMETER,
+            self.has_earlier_top_k,
+            "the server applied `top_p` or `min_p` to the 64 likeliest tokens only, as releases \
+             before 0.3.0 do",
         );
         warn(
             WarningCode::GRAMMAR_1,

@@ -122,7 +122,7 @@ fn logged_decodings_keep_their_bytes_and_refuse_unknown_keys() {
     }
     for text in [
         r#"{"typical_p":0.5}"#,
-        r#"{"top_k":101}"#,
+        r#"{"top_k":32769}"#,
         r#"{"min_p":"0.1"}"#,
     ] {
         serde_json::from_str::<AnswerDecoding>(text).expect_err(text);
@@ -149,7 +149,7 @@ fn a_default_sampling_follows_the_model_and_yields_to_the_request() {
     for text in [
         "top_p=0.9",
         "temperature=3",
-        "temperature=1,top_k=101",
+        "temperature=1,top_k=32769",
         "temperature=1,n=2",
         "hot",
     ] {

@@ -3,16 +3,17 @@
 //! A token's *score* is its logit after the bias and the penalties. It includes the sampling noise
 //! unless there is a top-k. The *candidates* are the allowed tokens with the best scores: top-k of
 //! them, or else one. A score never falls as its logit rises. So the last candidate gives every
-//! other token a largest logit, and a proof only has to show that no logit exceeds its bound.
+//! other token a largest logit, and a proof only has to show that no logit exceeds its bound. With a
+//! large top-k, only the best candidates are listed, as few as decide the token.
 
 use super::options::PARTS;
 use super::{Decoding, DecodingError, DecodingOption, MAX_BIAS};
 use crate::circuit::descriptor::Int16Model;
 use crate::circuit::int16::LOGIT_TOP;
-use crate::circuit::lists::{TokenMask, Truncation};
+use crate::circuit::lists::{Draw, Nucleus, Rank, TokenMask, Truncation};
 use crate::circuit::sampling::{Noise, NoiseSource};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BinaryHeap};
 
 /// The amount by which a ban lowers a score. Other scores are below 2^40 in size, so a banned token
 /// ranks after all that are not, and its weight beside them is 0.
@@ -39,8 +40,21 @@ impl Candidate {
     }
 }
 
-/// Sorts the token with the best score first, and the smaller id among equals.
-type Rank = (Reverse<i64>, u32);
+/// The token at one position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Chosen {
+    /// Token id.
+    pub id: u32,
+    /// Number of candidates that a proof lists for it, if the lists [grow](Truncation::grows).
+    /// Otherwise 0.
+    pub listed: u32,
+}
+
+impl From<u32> for Chosen {
+    fn from(id: u32) -> Self {
+        Self { id, listed: 0 }
+    }
+}
 
 /// All that a token's bias and penalties depend on.
 #[derive(Clone, Debug, Default)]
@@ -178,11 +192,16 @@ impl Chooser {
     /// Returns token `index` of the completion, given the raw logits before it. Returns `None` if
     /// the mask allows none of them, or only suppressed ones.
     #[must_use]
-    pub fn choose(&self, index: usize, logits: &[i32], mask: Option<&TokenMask>) -> Option<u32> {
-        self.draw(index, &self.candidates(index, logits, mask))
+    pub fn choose(&self, index: usize, logits: &[i32], mask: Option<&TokenMask>) -> Option<Chosen> {
+        let candidates = self.candidates(index, logits, mask);
+        let grows = self.decoding.has_growing_lists();
+        Some(Chosen {
+            id: self.draw(index, &candidates, mask)?,
+            listed: if grows { candidates.len() as u32 } else { 0 },
+        })
     }
 
-    /// Returns the candidates for token `index`, by ascending id.
+    /// Returns the candidates that are listed for token `index`, by ascending id.
     #[must_use]
     pub fn candidates(
         &self,
@@ -195,24 +214,65 @@ impl Chooser {
         if let Some(source) = self.noise_in_scores(index) {
             source.add_to(0, &mut noise);
         }
-        let count = self.max_candidates();
         let mut histories = self.histories.iter().peekable();
-        let mut best: Vec<Rank> = Vec::with_capacity(count + 1);
-        for ((&logit, noise), id) in logits.iter().zip(noise).zip(0u32..) {
+        let ranks = (logits.iter().zip(noise).zip(0u32..)).map(|((&logit, noise), id)| {
             let score = match histories.next_if(|(own, _)| **own == id) {
                 Some((_, history)) => self.adjustment(history, index).score(logit),
                 None => logit.into(),
             };
-            let rank = (Reverse(score + i64::from(noise)), id);
+            (Reverse(score + i64::from(noise)), id)
+        });
+        let mut best = match self.decoding.has_growing_lists() {
+            true => self.fewest_deciding(index, ranks, mask).unwrap_or_default(),
+            false => self.top_ranks(ranks, mask),
+        };
+        best.sort_unstable_by_key(|&(_, id)| id);
+        let candidate = |(_, id): Rank| Candidate::new(id, logits[id as usize]);
+        best.into_iter().map(candidate).collect()
+    }
+
+    /// Returns all candidates among the `ranks` of the vocabulary.
+    fn top_ranks(&self, ranks: impl Iterator<Item = Rank>, mask: Option<&TokenMask>) -> Vec<Rank> {
+        let count = self.max_candidates();
+        let mut best: Vec<Rank> = Vec::with_capacity(count + 1);
+        for rank @ (_, id) in ranks {
             let is_among_best = best.get(count - 1).is_none_or(|last| rank < *last);
             if is_among_best && self.allows(id, mask) {
                 best.insert(best.partition_point(|other| *other < rank), rank);
                 best.truncate(count);
             }
         }
-        best.sort_unstable_by_key(|&(_, id)| id);
-        let candidate = |(_, id): Rank| Candidate::new(id, logits[id as usize]);
-        best.into_iter().map(candidate).collect()
+        best
+    }
+
+    /// Returns the fewest best candidates that decide token `index`, among the `ranks` of the vocabulary.
+    fn fewest_deciding(
+        &self,
+        index: usize,
+        ranks: impl Iterator<Item = Rank>,
+        mask: Option<&TokenMask>,
+    ) -> Option<Vec<Rank>> {
+        let allowed: Vec<Reverse<Rank>> = ranks
+            .filter(|&(_, id)| self.allows(id, mask))
+            .map(Reverse)
+            .collect();
+        let mut noise = vec![0; self.vocab as usize];
+        self.noise(index)?.add_to(0, &mut noise);
+        let with_noise = |&Reverse((Reverse(score), id)): &Reverse<Rank>| {
+            (Reverse(score + i64::from(noise[id as usize])), id)
+        };
+        // An open draw also bounds the tokens beyond top-k, so its winner must be that of all tokens.
+        let overall_winner = allowed.iter().map(with_noise).min()?;
+        let is_true = |draw: Draw| !draw.is_open || draw.winner == overall_winner;
+        let mut nucleus = self.nucleus(index, self.candidate_count(mask))?;
+        let mut unlisted = BinaryHeap::from(allowed);
+        let mut listed = Vec::new();
+        while !nucleus.draw().is_some_and(is_true) {
+            let Reverse(rank) = unlisted.pop()?;
+            nucleus.push(rank);
+            listed.push(rank);
+        }
+        Some(listed)
     }
 
     /// Returns whether a token can be a candidate at a position with this mask. No bias brings a
@@ -233,17 +293,39 @@ impl Chooser {
             .min(in_mask.saturating_sub(suppressed))
     }
 
-    /// Returns token `index`, given its candidates.
+    /// Returns token `index`, given its listed candidates, unless they do not decide it.
     #[must_use]
-    pub fn draw(&self, index: usize, candidates: &[Candidate]) -> Option<u32> {
+    pub fn draw(
+        &self,
+        index: usize,
+        candidates: &[Candidate],
+        mask: Option<&TokenMask>,
+    ) -> Option<u32> {
+        Some(self.decide(index, candidates, mask)?.winner.1)
+    }
+
+    /// Like [`Self::draw`], with all that [`Self::fill_bounds`] needs to know.
+    pub(crate) fn decide(
+        &self,
+        index: usize,
+        candidates: &[Candidate],
+        mask: Option<&TokenMask>,
+    ) -> Option<Draw> {
         let mut ranks: Vec<Rank> = self.ranks(index, candidates).collect();
         ranks.sort_unstable();
-        let Some((truncation, noise)) = self.decoding.truncation().zip(self.noise(index)) else {
-            return ranks.first().map(|&(_, id)| id);
+        let Some(mut nucleus) = self.nucleus(index, self.candidate_count(mask)) else {
+            let is_open = false;
+            return ranks.first().map(|&winner| Draw { winner, is_open });
         };
+        nucleus.extend(ranks);
+        nucleus.draw()
+    }
+
+    /// Starts the draw of token `index` from this many `candidates`, if there is a top-k.
+    fn nucleus(&self, index: usize, candidates: usize) -> Option<Nucleus> {
+        let truncation = self.decoding.truncation()?;
         let min_p = self.decoding.value_or_neutral(DecodingOption::MinP);
-        let scores = ranks.into_iter().map(|(Reverse(score), id)| (id, score));
-        truncation.draw(&scores.collect::<Vec<_>>(), min_p.cast_unsigned(), &noise)
+        Some(truncation.nucleus(self.noise(index)?, min_p.cast_unsigned(), candidates))
     }
 
     /// Returns the rank of the last candidate, which [`Self::fill_bounds`] needs.
@@ -252,24 +334,32 @@ impl Chooser {
     }
 
     /// Writes a bound for each token from `first` on: the largest logit with which it ranks after
-    /// `last`, or any logit if it is forbidden. All of them must be in the vocabulary.
+    /// `last` and does not win an open draw, or any logit if it is forbidden. All of them must be in the
+    /// vocabulary.
     pub(crate) fn fill_bounds(
         &self,
         index: usize,
-        (Reverse(last_score), last_id): Rank,
+        last: Rank,
+        draw: Draw,
         mask: Option<&TokenMask>,
         first: u32,
         bounds: &mut [i32],
     ) {
-        // Until it is replaced, each entry holds its token's noise.
+        let is_noisy = self.noise_in_scores(index).is_some();
+        // Until it is replaced, each entry holds its token's noise, if that is needed.
         bounds.fill(0);
-        if let Some(noise) = self.noise_in_scores(index) {
+        if let Some(noise) = self.noise(index).filter(|_| is_noisy || draw.is_open) {
             noise.add_to(first, bounds);
         }
         let mut histories = self.histories.range(first..).peekable();
         for (bound, id) in bounds.iter_mut().zip(first..) {
-            // An equal score ranks after the last candidate only with a larger id.
-            let limit = last_score - i64::from(*bound) - i64::from(id < last_id);
+            // An equal score ranks after another token's only with a larger id.
+            let behind = |(Reverse(score), other): Rank| score - i64::from(id < other);
+            let noise = i64::from(*bound);
+            let limit = match draw.is_open {
+                true => behind(last).min(behind(draw.winner) - noise),
+                false => behind(last) - noise,
+            };
             let largest = match histories.next_if(|(own, _)| **own == id) {
                 _ if mask.is_some_and(|mask| !mask.allows(id)) => LOGIT_TOP,
                 Some((_, history)) => self.adjustment(history, index).largest_logit(limit),

@@ -10,7 +10,7 @@ mod tests;
 mod words;
 
 #[doc(hidden)]
-pub use chooser::{Candidate, Chooser};
+pub use chooser::{Candidate, Chooser, Chosen};
 pub use options::DecodingOption;
 
 use super::Sampling;
@@ -102,7 +102,7 @@ impl Decoding {
     }
 
     /// Sets an option, which is rounded to millionths. Top-p or min-p without a top-k implies
-    /// [`DEFAULT_TOP_K`], because a proof must list the candidates.
+    /// [`DEFAULT_TOP_K`], because no row of a proof can list more candidates.
     ///
     /// # Errors
     /// [`DecodingError::Range`].
@@ -240,7 +240,19 @@ impl Decoding {
     #[doc(hidden)]
     #[must_use]
     pub fn needs_bounds(&self, is_masked: bool) -> bool {
-        self.is_adjusted() || (is_masked && self.truncation().is_some())
+        self.is_adjusted() || self.has_growing_lists() || (is_masked && self.truncation().is_some())
+    }
+
+    /// Returns whether top-k is so large that the lists [grow](Truncation::grows).
+    #[must_use]
+    pub fn has_growing_lists(&self) -> bool {
+        self.truncation().is_some_and(Truncation::grows)
+    }
+
+    /// Returns whether the top-k follows from a top-p or a min-p, instead of having been set.
+    #[must_use]
+    pub const fn has_implied_top_k(&self) -> bool {
+        self.values[DecodingOption::TopK as usize].is_none() && self.truncation().is_some()
     }
 
     /// Returns only the options and the bias, which a statement has in its token lists.

@@ -31,7 +31,7 @@ fn options_are_in_the_order_of_their_variants_and_accept_only_their_range() {
     let error = Decoding::default().with_option(TopK, 1.5).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "`top_k` must be an integer from 0 to 100"
+        "`top_k` must be an integer from 0 to 32768"
     );
 }
 
@@ -41,7 +41,7 @@ fn top_p_and_min_p_imply_a_top_k() {
     let truncation = Truncation::new(None, Some(0.9)).unwrap();
     assert_eq!(only_top_p.truncation(), truncation);
     assert_eq!(only_top_p, only_top_p.clone().with_truncation(truncation));
-    assert_eq!(with(MinP, 0.1).option(TopK), Some(64.0));
+    assert_eq!(with(MinP, 0.1).option(TopK), Some(32_768.0));
     assert!(only_top_p.with_option(TopP, 1.0).unwrap().is_plain());
 }
 

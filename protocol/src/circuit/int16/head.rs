@@ -13,9 +13,7 @@ use super::super::builder::Builder;
 use super::super::descriptor::{Bias, Int16Model};
 use super::super::expr::{Expr, Source};
 use super::super::input::TokenBlocks;
-use super::super::lists::{
-    DIFFERENCE_LIMIT, HeadRow, LogitBounds, MASS_GAP_LOGS, MAX_LISTED, MassTable,
-};
+use super::super::lists::{DIFFERENCE_LIMIT, HeadRow, LogitBounds, MASS_GAP_LOGS, MassTable};
 use super::super::padded::announced_class;
 use super::super::sampling::{LogitNoise, MAX_NOISE, Noise};
 use super::super::segment::{Coord, PublicColumn, Relation, Value};
@@ -485,10 +483,9 @@ fn constrain_zero_gaps(
     }
     // Three whole gaps can add up to p, so each part must add up to 0 by itself. Neither part has
     // more than 16 bits.
+    let longest = cells.rows.iter().map(|row| row.list.others.len() + 1).max();
+    let max_sum = longest.unwrap_or(0) as i64 * ((1 << 16) - 1);
     for (k, (_, sum)) in values.into_iter().enumerate() {
-        builder.relate(
-            is_zero(&format!(".{k}"), vec![(1, sum)]),
-            (MAX_LISTED as i64) << 16,
-        );
+        builder.relate(is_zero(&format!(".{k}"), vec![(1, sum)]), max_sum);
     }
 }

@@ -5,12 +5,18 @@
 //! bound for every other token. The head proves the logits and the bounds, and knows no penalty,
 //! mask or noise in such a row.
 
-use super::{DIFFERENCE_LIMIT, ListsError, SequenceLists, TokenMask, decode};
+use super::{DIFFERENCE_LIMIT, Draw, ListsError, Rank, SequenceLists, TokenMask, decode};
 use crate::circuit::continued::Text;
 use crate::circuit::decoding::{Candidate, Chooser, Decoding};
 use crate::circuit::descriptor::Int16Model;
 use crate::circuit::int16::LOGIT_TOP;
-use std::cmp::Reverse;
+
+/// Returns the maximum number of candidates in all rows of one answer. That leaves room among a
+/// statement's [values](super::MAX_OUTPUT_VALUES) for its log-probabilities, and for any masks.
+#[must_use]
+pub const fn max_candidates(is_masked: bool) -> usize {
+    if is_masked { 3 << 18 } else { 7 << 18 }
+}
 
 /// The claims about one answer whose rows are bounded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,7 +51,8 @@ pub struct BoundedToken {
 struct Row {
     candidates: Vec<Candidate>,
     mask: Option<TokenMask>,
-    last_rank: (Reverse<i64>, u32),
+    last_rank: Rank,
+    draw: Draw,
 }
 
 /// The bounded rows of one answer.
@@ -129,8 +136,7 @@ impl LogitBounds {
 
     /// Returns the token that a row's candidates draw.
     pub(super) fn drawn(&self, token: BoundedToken) -> Option<u32> {
-        let (chooser, index, row) = self.row(token)?;
-        chooser.draw(index, &row.candidates)
+        self.row(token).map(|(_, _, row)| row.draw.winner.1)
     }
 
     /// Returns the bounds of `count` tokens from `first` on, or `None` if the statement lacks the
@@ -140,7 +146,8 @@ impl LogitBounds {
         let (chooser, index, row) = self.row(token)?;
         let mut bounds = vec![0; count];
         let real = &mut bounds[..count.min(self.vocab.saturating_sub(first) as usize)];
-        chooser.fill_bounds(index, row.last_rank, row.mask.as_ref(), first, real);
+        let mask = row.mask.as_ref();
+        chooser.fill_bounds(index, row.last_rank, row.draw, mask, first, real);
         for candidate in &row.candidates {
             let offset = candidate.id.checked_sub(first);
             if let Some(bound) = offset.and_then(|offset| real.get_mut(offset as usize)) {
@@ -153,8 +160,13 @@ impl LogitBounds {
     /// Returns whether a row's claims are true of these raw logits.
     #[must_use]
     pub fn admits(&self, token: BoundedToken, logits: &[i32]) -> bool {
-        self.row(token).is_some_and(|(chooser, index, row)| {
-            chooser.candidates(index, logits, row.mask.as_ref()) == row.candidates
+        self.row(token).is_some_and(|(chooser, _, row)| {
+            let is_true = |it: &Candidate| logits.get(it.id as usize) == Some(&it.logit);
+            let is_allowed = |id: u32| chooser.allows(id, row.mask.as_ref());
+            let bounds = self.of_tokens(token, 0, logits.len()).unwrap_or_default();
+            let mut cells = logits.iter().zip(bounds).zip(0..);
+            row.candidates.iter().all(is_true)
+                && cells.all(|((&logit, bound), id)| logit <= bound || !is_allowed(id))
         })
     }
 }
@@ -178,9 +190,12 @@ fn checked_rows(
         let is_allowed = |id: u32| chooser.allows(id, mask.as_ref());
         let are_allowed = candidates.iter().all(|candidate| is_allowed(candidate.id));
         require(are_allowed, "a candidate is not an allowed token")?;
-        // With fewer candidates, a prover could shrink top-k wherever it likes.
-        let is_complete = candidates.len() == chooser.candidate_count(mask.as_ref());
-        require(is_complete, "a row has a wrong number of candidates")?;
+        // A prover must not shrink top-k wherever it likes. So a row has all its candidates, or the draw
+        // below allows for those that it lacks.
+        let all = chooser.candidate_count(mask.as_ref());
+        let fewest = if decoding.has_growing_lists() { 1 } else { all };
+        let has_enough = (fewest..=all).contains(&candidates.len());
+        require(has_enough, "a row has a wrong number of candidates")?;
         // A larger value could equal the true logit mod p.
         let logits = || candidates.iter().map(|it| i64::from(it.logit));
         let is_in_range = logits().all(|logit| logit.abs() <= LOGIT_TOP);
@@ -188,11 +203,16 @@ fn checked_rows(
         // Where no position has a mask, the same request gives a list of format 1. With that list's
         // limit, the two forms agree even if the weights are out of bounds.
         let spread = logits().max().unwrap_or(0) - logits().min().unwrap_or(0);
-        let is_close = decoding.is_adjusted() || spread < DIFFERENCE_LIMIT;
+        let is_close = decoding.needs_bounds(false) || spread < DIFFERENCE_LIMIT;
         require(is_close, "a difference is too large")?;
-        let last_rank = chooser.last_rank(first + rows.len(), &candidates);
+        let index = first + rows.len();
+        let last_rank = chooser.last_rank(index, &candidates);
+        let draw = chooser.decide(index, &candidates, mask.as_ref());
         rows.push(Row {
             last_rank: last_rank.ok_or(ListsError::Malformed("a row has no candidate"))?,
+            draw: draw.ok_or(ListsError::Malformed(
+                "a row's candidates do not decide its token",
+            ))?,
             candidates,
             mask,
         });

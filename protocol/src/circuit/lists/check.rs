@@ -38,8 +38,9 @@ pub enum ListsError {
     Contract,
     /// The registration has no layer groups, which lists of format 4 need.
     #[error(
-        "min-p, penalties, a bias, and a constraint with top-k, top-p or log-probabilities need a \
-         registration with layer groups: register the model again with the current defaults"
+        "min-p, penalties, a bias, top-p without a top-k of at most 100, a larger top-k, and a \
+         constraint with top-k, top-p or log-probabilities need a registration with layer groups: \
+         register the model again with the current defaults"
     )]
     NoGroups,
     /// The model's logits or vocabulary do not suit the table of probabilities.
@@ -63,6 +64,12 @@ pub enum ListsError {
         /// The token's index in the completion.
         index: usize,
     },
+    /// An answer has more than [`max_candidates`](super::max_candidates).
+    #[error(
+        "so many tokens are likely in this answer that its proof would have to list more than {0}: \
+         lower the temperature or the length, or give a top-k of at most 100"
+    )]
+    TooManyCandidates(usize),
     /// A statement is not of the kind that can be padded to a class.
     #[error("this answer cannot be padded for a model key: {0}")]
     NotPaddable(&'static str),

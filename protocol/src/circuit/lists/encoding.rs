@@ -19,6 +19,9 @@ const RUNS_FORMAT: u32 = 3;
 /// The number of the encoding that adds bounded rows, masks beside log-probabilities, and larger
 /// limits. Verifiers before release 0.2.2 reject it.
 pub const DECODING_FORMAT: u32 = 4;
+/// The number of the encoding in which bounded rows may have [growing](Truncation::grows) lists. It
+/// has the layout of [`DECODING_FORMAT`].
+pub const GROWING_FORMAT: u32 = 7;
 /// Maximum number of output values before [`DECODING_FORMAT`].
 const MAX_EARLIER_VALUES: usize = 1 << 19;
 /// Maximum number of output values. The longest proof has room for its masks, and for the largest
@@ -32,10 +35,10 @@ pub fn format(input: &PublicInput) -> Option<u32> {
     first.map(|&value| to_pair(value)[0])
 }
 
-/// Returns the numbers of masked and of bounded sequences, if the lists have [`DECODING_FORMAT`].
+/// Returns the numbers of masked and of bounded sequences, if the lists' format has them.
 fn announced_counts(input: &PublicInput) -> Option<[u32; 2]> {
     let counts = input.output.get(1).copied().map(to_pair);
-    counts.filter(|_| format(input) == Some(DECODING_FORMAT))
+    counts.filter(|_| matches!(format(input), Some(DECODING_FORMAT | GROWING_FORMAT)))
 }
 
 /// Returns whether a statement announces masks. It is not validated.
@@ -68,11 +71,16 @@ pub fn encode(sequences: &[SequenceLists]) -> Vec<i64> {
     if sequences.iter().all(|it| *it == SequenceLists::default()) {
         return Vec::new();
     }
+    let mut bounded = sequences.iter().filter_map(|lists| lists.bounded.as_ref());
+    let latest_format = match bounded.any(|rows| rows.rules.has_growing_lists()) {
+        true => GROWING_FORMAT,
+        false => DECODING_FORMAT,
+    };
     // Every statement has the earliest format that can express it, for earlier verifiers.
     let pairs = lowest_format(sequences)
         .map(|format| encode_as(format, sequences))
         .filter(|pairs| pairs.len() <= MAX_EARLIER_VALUES)
-        .unwrap_or_else(|| encode_as(DECODING_FORMAT, sequences));
+        .unwrap_or_else(|| encode_as(latest_format, sequences));
     pairs.into_iter().map(from_pair).collect()
 }
 
@@ -108,7 +116,7 @@ fn encode_as(format: u32, sequences: &[SequenceLists]) -> Vec<[u32; 2]> {
     let mut pairs = vec![[format, listed.len() as u32]];
     // The counts come early, so that a verifier can refuse masks without reading them.
     let counts = [masked.len() as u32, bounded.len() as u32];
-    pairs.extend((format == DECODING_FORMAT).then_some(counts));
+    pairs.extend((format >= DECODING_FORMAT).then_some(counts));
     let put_list = |pairs: &mut Vec<[u32; 2]>, list: &TokenList| {
         pairs.push([list.anchor, list.others.len() as u32]);
         let others = list.others.iter();
@@ -189,9 +197,12 @@ pub(super) fn decode_for_vocabulary(
     let completions: Vec<&[u32]> = completions(input).collect();
     let mut reader = PairReader(input.output.iter());
     let [format, count] = reader.pair()?;
-    if !(FORMAT..=DECODING_FORMAT).contains(&format) {
-        return Err(ListsError::Format(format));
-    }
+    let format = match format {
+        FORMAT..=DECODING_FORMAT => format,
+        // Encoding the lists again shows whether they have the right one of the two numbers.
+        GROWING_FORMAT => DECODING_FORMAT,
+        _ => return Err(ListsError::Format(format)),
+    };
     let [masked, bounded] = if format == DECODING_FORMAT {
         reader.pair()?
     } else {
@@ -257,7 +268,7 @@ impl PairReader<'_> {
         let mut lists = SequenceLists::default();
         let words = self.pair()?;
         if words != [0; 2] {
-            lists.truncation = Truncation::from_words(words);
+            lists.truncation = Truncation::from_words(words).filter(|it| !it.grows());
             require(lists.truncation.is_some(), "top-k or top-p is out of range")?;
             require(is_sampled, "a greedy answer has top-k or top-p")?;
         }

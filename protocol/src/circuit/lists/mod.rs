@@ -18,16 +18,17 @@ mod check;
 mod encoding;
 mod mask;
 mod mass;
+mod nucleus;
 mod truncation;
 
 #[doc(hidden)]
-pub use bounds::{BoundedRows, BoundedToken, LogitBounds};
+pub use bounds::{BoundedRows, BoundedToken, LogitBounds, max_candidates};
 pub use check::{ListsError, check, check_choices, check_descriptor, check_model};
 pub(crate) use check::{check_registration, check_text_choices};
 #[doc(hidden)]
 pub use check::{check_text, supports_decoding};
 #[doc(hidden)]
-pub use encoding::{DECODING_FORMAT, format, has_bounds};
+pub use encoding::{DECODING_FORMAT, GROWING_FORMAT, format, has_bounds};
 pub use encoding::{MAX_OUTPUT_VALUES, decode, encode, has_masks};
 pub(super) use encoding::{from_pair, to_pair};
 pub(crate) use mask::MaskStorage;
@@ -35,7 +36,8 @@ pub(crate) use mask::MaskStorage;
 pub use mask::{MAX_LONG_MASK_VALUES, MAX_LONG_MASKED_TOKENS};
 pub use mask::{MAX_MASK_VALUES, MAX_MASKED_LOGITS, MAX_MASKED_TOKENS, MaskEncoder, TokenMask};
 pub use mass::{MASS_GAP_LOGS, MASS_LIMB_LOG, MassTable, check_logprobs};
-pub use truncation::{DEFAULT_TOP_K, MAX_TOP_K, Truncation, TruncationError};
+pub(crate) use nucleus::{Draw, Nucleus, Rank};
+pub use truncation::{DEFAULT_TOP_K, MAX_FULL_TOP_K, MAX_TOP_K, Truncation, TruncationError};
 
 use super::Sampling;
 use super::continued::Text;
@@ -234,6 +236,13 @@ impl SequenceLists {
     #[must_use]
     pub const fn has_noise(&self, is_sampled: bool) -> bool {
         is_sampled && self.truncation.is_none() && self.bounded.is_none()
+    }
+
+    /// Returns the number of candidates in all bounded rows.
+    #[must_use]
+    pub fn candidate_count(&self) -> usize {
+        let rows = self.bounded.iter().flat_map(|rows| &rows.candidates);
+        rows.map(Vec::len).sum()
     }
 
     /// Returns whether the scored rows also decide the tokens, which then need no other rows.

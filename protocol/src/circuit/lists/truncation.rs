@@ -1,17 +1,19 @@
 //! Defines top-k and top-p sampling in integers, for the engine and the verifier alike.
 
 use super::TokenList;
-use super::mass::exp_negative;
+use super::nucleus::Nucleus;
 use crate::circuit::sampling::Noise;
 use std::cmp::Reverse;
 use std::fmt;
 
-/// The largest top-k. A proof lists this many tokens in every row.
-pub const MAX_TOP_K: u32 = 100;
-/// The top-k that applies if only top-p is given, because a proof must list the candidates.
-pub const DEFAULT_TOP_K: u32 = 64;
+/// The largest top-k. One 16-bit limb of this many gaps adds up to less than p.
+pub const MAX_TOP_K: u32 = 1 << 15;
+/// The top-k that applies if only top-p or min-p is given.
+pub const DEFAULT_TOP_K: u32 = MAX_TOP_K;
+/// The largest top-k whose candidates are all listed. Beyond it, lists [grow](Truncation::grows).
+pub const MAX_FULL_TOP_K: u32 = 100;
 /// Fixed-point scale of top-p.
-const TOP_P_PARTS: u32 = 1_000_000;
+pub(super) const TOP_P_PARTS: u32 = 1_000_000;
 
 /// An unsupported top-k or top-p.
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
@@ -75,6 +77,13 @@ impl Truncation {
         self.top_k.min(vocab) as usize
     }
 
+    /// Returns whether each position lists only as many candidates as it takes to decide its token.
+    /// Only [bounded rows](super::BoundedRows) can do that.
+    #[must_use]
+    pub const fn grows(self) -> bool {
+        self.top_k > MAX_FULL_TOP_K
+    }
+
     pub(crate) const fn words(self) -> [u32; 2] {
         [self.top_k, self.top_p]
     }
@@ -92,37 +101,15 @@ impl Truncation {
     #[must_use]
     pub fn choose(self, list: &TokenList, noise: &Noise, vocab: u32) -> Option<u32> {
         let ranking = list.ranking();
-        let candidates = ranking.get(..self.candidates(vocab))?.iter();
-        let scores = candidates.map(|token| (token.id, i64::from(token.difference)));
-        self.draw(&scores.collect::<Vec<_>>(), 0, noise)
+        let candidates = ranking.get(..self.candidates(vocab))?;
+        let mut nucleus = self.nucleus(*noise, 0, candidates.len());
+        nucleus.extend((candidates.iter()).map(|it| (Reverse(it.difference.into()), it.id)));
+        Some(nucleus.draw()?.winner.1)
     }
 
-    /// Applies min-p, in millionths, and top-p to the tokens that top-k keeps, and draws one of the
-    /// rest. `candidates` has their ids and scores, the best first.
-    pub(crate) fn draw(self, candidates: &[(u32, i64)], min_p: u32, noise: &Noise) -> Option<u32> {
-        let &(_, best) = candidates.first()?;
-        let weight = |score: i64| {
-            // Far smaller distances already have the weight 0.
-            let distance = u32::try_from(best.abs_diff(score)).unwrap_or(u32::MAX);
-            u128::from(exp_negative(distance, noise.temperature()))
-        };
-        // Both sides of each comparison are multiplied by 10^6, so that nothing is rounded.
-        let parts = u128::from(TOP_P_PARTS);
-        let min_weight = weight(best) * u128::from(min_p);
-        let weights = candidates.iter().map(|&(_, score)| weight(score));
-        let weights: Vec<u128> = weights
-            .take_while(|weight| weight * parts >= min_weight)
-            .collect();
-        let needed = weights.iter().sum::<u128>() * u128::from(self.top_p);
-        let mut sum = 0;
-        let last_kept = weights.iter().position(|weight| {
-            sum += weight * parts;
-            sum >= needed
-        })?;
-        let noisy_rank =
-            |&&(id, score): &&(u32, i64)| (Reverse(score + i64::from(noise.for_token(id))), id);
-        let drawn = candidates[..=last_kept].iter().min_by_key(noisy_rank);
-        drawn.map(|&(id, _)| id)
+    /// Starts a position at which top-k keeps this many `candidates`. `min_p` is in millionths.
+    pub(crate) const fn nucleus(self, noise: Noise, min_p: u32, candidates: usize) -> Nucleus {
+        Nucleus::new(noise, self.top_p, min_p, candidates)
     }
 }
 
@@ -141,10 +128,10 @@ mod tests {
     fn parameters_are_checked_and_neutral_ones_limit_nothing() {
         assert_eq!(Truncation::new(Some(0), Some(1.0)), Ok(None));
         let only_top_p = Truncation::new(None, Some(0.95)).unwrap().unwrap();
-        assert_eq!(only_top_p.to_string(), "top-k 64, top-p 0.95");
+        assert_eq!(only_top_p.to_string(), "top-k 32768, top-p 0.95");
         assert_eq!(
-            Truncation::new(Some(101), None),
-            Err(TruncationError::TopK(101))
+            Truncation::new(Some(32_769), None),
+            Err(TruncationError::TopK(32_769))
         );
         for top_p in [-0.1, 1.1, f64::NAN] {
             assert!(Truncation::new(None, Some(top_p)).is_err());

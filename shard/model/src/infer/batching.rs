@@ -14,7 +14,7 @@ use super::sequences::{InputToken, Sequences};
 use super::source::Source;
 use super::{decoder, int16};
 use crate::machine::MemoryClaim;
-use obelysk_protocol::circuit::decoding::{Chooser, Decoding, DecodingError};
+use obelysk_protocol::circuit::decoding::{Chooser, Chosen, Decoding, DecodingError};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::circuit::lists::{TokenMask, Truncation};
 use obelysk_protocol::circuit::sampling::{Noise, Sampling};
@@ -63,6 +63,8 @@ pub struct NextToken {
     pub id: u32,
     /// Whether the sequence has reached the context length, so no further token can follow.
     pub last: bool,
+    /// The size of the token's [growing list](Chosen::listed).
+    pub listed: u32,
 }
 
 /// Generates tokens for a changing batch of sequences.
@@ -407,7 +409,7 @@ impl<'d> BatchGenerator<'d> {
         let ids = self.forward(source, &tokens, &output_rows)?;
         self.prefix_cache.record(tokens.iter().copied());
         let mut next = Vec::with_capacity(ids.len());
-        for (&row, id) in output_rows.iter().zip(ids) {
+        for (&row, Chosen { id, listed }) in output_rows.iter().zip(ids) {
             let sequence = tokens[row as usize].sequence;
             if let Some(chooser) = self.choosers.get_mut(&sequence) {
                 chooser.push(id);
@@ -416,6 +418,7 @@ impl<'d> BatchGenerator<'d> {
                 sequence,
                 id,
                 last: self.session.sequences().is_full(sequence),
+                listed,
             });
         }
         for token in next.iter().filter(|token| !token.last) {
@@ -435,7 +438,7 @@ impl<'d> BatchGenerator<'d> {
         source: &dyn Source,
         tokens: &[InputToken],
         output_rows: &[u32],
-    ) -> Result<Vec<u32>, GenerationError> {
+    ) -> Result<Vec<Chosen>, GenerationError> {
         let positions = self.session.sequences().next_positions(tokens)?;
         let mut lost_tokens = Vec::new();
         if let Some(offloaded) = &mut self.offloaded
@@ -478,7 +481,8 @@ impl<'d> BatchGenerator<'d> {
             let Some(model) = int16_model.filter(|_| choices.iter().any(Choice::needs_logits))
             else {
                 let noise: Vec<Option<Noise>> = choices.iter().map(Choice::noise).collect();
-                return Ok(session.next_tokens(source, &x, output_rows, &noise, tokens.len())?);
+                let ids = session.next_tokens(source, &x, output_rows, &noise, tokens.len())?;
+                return Ok(ids.into_iter().map(Chosen::from).collect());
             };
             let width = model.width as usize;
             let row = |&row: &u32| &x[row as usize * width..][..width];

@@ -7,6 +7,7 @@ use super::int16::accelerator::{
 use super::int16::logits::{self, Choice};
 use super::sequences::InputToken;
 use super::source::Source;
+use obelysk_protocol::circuit::decoding::Chosen;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use std::collections::BTreeMap;
 
@@ -82,7 +83,7 @@ impl<'d> OffloadedSequences<'d> {
         output_rows: &[u32],
         choices: &[Choice<'_>],
         on_out_of_range: &dyn Fn(usize, Overflow),
-    ) -> Result<Vec<u32>, GenerationError> {
+    ) -> Result<Vec<Chosen>, GenerationError> {
         let rows: Vec<Row> = tokens
             .iter()
             .zip(positions)

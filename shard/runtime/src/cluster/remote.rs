@@ -298,7 +298,7 @@ impl ClusterClient {
 /// Returns the error that measuring here gives for a token that the nodes could not list.
 fn unlisted_token_error(given: &GivenCompletion, token: TooFar) -> ScoreError {
     let index = token.index();
-    if given.masks().is_empty() && !given.decoding().is_adjusted() {
+    if given.masks().is_empty() && !given.decoding().needs_bounds(false) {
         return ScoreError::TooFar(index);
     }
     ListsError::NotSampled { sequence: 0, index }.into()

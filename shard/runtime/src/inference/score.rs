@@ -126,7 +126,7 @@ pub fn require_decoding(
             DecodingError::Sampling => ScoreError::Infer(InferError::Sampling),
             error => error.into(),
         })?;
-    let needs_groups = decoding.is_adjusted() || (is_masked && !decoding.is_plain());
+    let needs_groups = decoding.needs_bounds(false) || (is_masked && !decoding.is_plain());
     if needs_groups && !lists::supports_decoding(registered) {
         return Err(ScoreError::from(ListsError::NoGroups).into());
     }

@@ -4,7 +4,7 @@ from bisect import bisect_right
 
 from ..inputs.model import Model
 from ..inputs.sequence import Sequence
-from .choice import MAX_LOGIT, Scores, allowed_tokens
+from .choice import MAX_LOGIT, Scores, allowed_tokens, draw
 
 LOGITS = range(-MAX_LOGIT, MAX_LOGIT + 1)
 
@@ -16,6 +16,12 @@ def bounds(model: Model, sequence: Sequence, index: int) -> list[int]:
     allowed = allowed_tokens(model, sequence, index)
     suppressed = set(model.suppressed)
     last, last_score = scores.ranked(candidates)[-1]
+    drawn = draw(model, sequence, index)
+
+    def matters(j: int, y: int) -> bool:
+        score = scores.score(j, y)
+        wins = drawn.open and score + scores.noise[j] + (j < drawn.token) > drawn.noisy_score
+        return wins or score + (j < last) > last_score
 
     def bound(j: int) -> int:
         if j in candidates:
@@ -24,7 +30,7 @@ def bounds(model: Model, sequence: Sequence, index: int) -> list[int]:
             return 0
         if j not in allowed:
             return MAX_LOGIT
-        # A score never falls as its logit rises, so the logits that rank j after the last candidate come first.
-        return -MAX_LOGIT - 1 + bisect_right(LOGITS, last_score, key=lambda y: scores.score(j, y) + (j < last))
+        # A score never falls as its logit rises, so the logits with which j does not matter come first.
+        return -MAX_LOGIT - 1 + bisect_right(LOGITS, False, key=lambda y: matters(j, y))
 
     return [bound(j) for j in range(model.vocabulary)]

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from itertools import accumulate
+from typing import NamedTuple
 
 from ..inputs.model import Model
 from ..inputs.sequence import MILLION, Sequence
@@ -51,24 +52,39 @@ class Scores:
         return sorted(((j, self.score(j, y)) for j, y in logits.items()), key=lambda pair: (-pair[1], pair[0]))
 
 
+class Draw(NamedTuple):
+    token: int
+    noisy_score: int
+    open: bool  # whether the unlisted tokens must be shown not to win
+
+
 def check_choices(model: Model, sequence: Sequence) -> None:
     for index in range(len(sequence.candidates)):
-        require(choose(model, sequence, index) == sequence.completion[index], "a token is not the one that its decoding gives")
+        require(draw(model, sequence, index).token == sequence.completion[index], "a token is not the one that its decoding gives")
 
 
-def choose(model: Model, sequence: Sequence, index: int) -> int:
+def draw(model: Model, sequence: Sequence, index: int) -> Draw:
     decoding = sequence.decoding
     scores = Scores(model, sequence, index)
-    candidates = scores.ranked(sequence.candidates[index])
-    first, first_score = candidates[0]
+    listed = scores.ranked(sequence.candidates[index])
+    first, first_score = listed[0]
     if decoding.top_k == 0:
-        return first
+        return Draw(first, first_score, open=False)
 
     assert sequence.sampling is not None
     scale = noise_scale(model, sequence.sampling)
-    weights = {j: decay(first_score - score, scale) for j, score in candidates}
-    kept = [(j, score) for j, score in candidates if weights[j] * MILLION >= decoding.min_p * weights[first]]
+    weights = {j: decay(first_score - score, scale) for j, score in listed}
+    kept = [(j, score) for j, score in listed if weights[j] * MILLION >= decoding.min_p * weights[first]]
     totals = list(accumulate(weights[j] for j, _ in kept))
-    too_few = sum(total * MILLION < decoding.top_p * totals[-1] for total in totals)
-    sums = {j: score + scores.noise[j] for j, score in sorted(kept[: too_few + 1])}
-    return max(sums, key=sums.__getitem__)
+    candidates = min(decoding.top_k, len(allowed_tokens(model, sequence, index)))
+    missing = candidates - len(listed) if len(kept) == len(listed) else 0
+
+    def draw_with(whole: int) -> Draw:
+        too_few = sum(total * MILLION < decoding.top_p * whole for total in totals)
+        sums = {j: score + scores.noise[j] for j, score in sorted(kept[: too_few + 1])}
+        winner = max(sums, key=sums.__getitem__)
+        return Draw(winner, sums[winner], open=too_few == len(kept))
+
+    longest = draw_with(totals[-1] + missing * weights[kept[-1][0]])
+    require(draw_with(totals[-1]).token == longest.token, "the listed candidates do not decide their token")
+    return longest

@@ -1,4 +1,4 @@
-"""Parses the bounded sequences of format 4."""
+"""Parses the bounded sequences of the formats 4 and 7."""
 
 from ..inputs.model import Model
 from ..inputs.reader import Reader
@@ -7,7 +7,7 @@ from .choice import MAX_BIAS, MAX_LOGIT, allowed_tokens
 
 # By number: the option's field in `Decoding`, and its smallest and largest value.
 OPTIONS = {
-    1: ("top_k", 0, 100),
+    1: ("top_k", 0, 2**15),
     2: ("top_p", 0, MILLION),
     3: ("min_p", 0, MILLION),
     4: ("repetition_penalty", MILLION // 10, 10 * MILLION),
@@ -27,7 +27,7 @@ def read_bounded(reader: Reader, model: Model, sequences: list[Sequence], count:
         decoding = sequence.decoding = read_decoding(reader, model)
         reader.require(decoding.top_k == 0 or sequence.sampling is not None, "a greedy completion has top-k")
         may_have_masks = bool(sequence.masks) or in_link  # they may lie in other links
-        reader.require(decoding.adjusted or (decoding.top_k > 0 and may_have_masks), "a sequence needs no bounds")
+        reader.require(decoding.adjusted or decoding.grows or (decoding.top_k > 0 and may_have_masks), "a sequence needs no bounds")
         reader.require(not decoding.adjusted or model.logit_fraction_bits in range(25), "the model's logits cannot be adjusted")
         sequence.candidates = [read_candidates(reader, model, sequence, i) for i in range(len(sequence.completion))]
 
@@ -57,7 +57,8 @@ def read_candidates(reader: Reader, model: Model, sequence: Sequence, index: int
     allowed = allowed_tokens(model, sequence, index)
     count = reader.count("candidates")
     reader.u32("unused word", 0)
-    reader.require(count == min(sequence.decoding.top_k or 1, len(allowed)), "a position has too few or too many candidates")
+    most = min(sequence.decoding.top_k or 1, len(allowed))
+    reader.require((1 if sequence.decoding.grows else most) <= count <= most, "a position has too few or too many candidates")
     logits = {}
     token = -1
     for _ in range(count):
@@ -66,5 +67,5 @@ def read_candidates(reader: Reader, model: Model, sequence: Sequence, index: int
         logits[token] = reader.i32("logit", -MAX_LOGIT, MAX_LOGIT)
     reader.require(sequence.completion[index] in logits, "the served token is no candidate")
     spread = max(logits.values()) - min(logits.values())
-    reader.require(sequence.decoding.adjusted or spread < 2**29, "the candidates' logits are too far apart")
+    reader.require(sequence.decoding.adjusted or sequence.decoding.grows or spread < 2**29, "the candidates' logits are too far apart")
     return logits

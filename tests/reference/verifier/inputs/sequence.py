@@ -33,6 +33,10 @@ class Decoding:
     def adjusted(self) -> bool:
         return self != Decoding(self.top_k, self.top_p)
 
+    @property
+    def grows(self) -> bool:
+        return self.top_k > 100
+
 
 @dataclass(frozen=True)
 class TokenList:

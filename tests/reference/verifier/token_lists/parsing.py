@@ -11,17 +11,19 @@ LISTS_FORMAT = 1
 MASKS_FORMAT = 2
 RUNS_FORMAT = 3
 DECODING_FORMAT = 4
+GROWING_FORMAT = 7
 
 
 def read_token_lists(reader: Reader, registration: Registration, sequences: list[Sequence], *, in_link: bool) -> None:
     model = registration.model
     values = reader.remaining // 8
     reader.require(model.logit_fraction_bits is not None, "the model cannot have token lists")
-    number = reader.u32("format of the lists", DECODING_FORMAT)
+    number = reader.u32("format of the lists", GROWING_FORMAT)
+    reader.require(number not in (5, 6), "the lists have the format of a padded statement")
     listed = reader.count("listed sequences")
     masked = bounded = 0
-    if number == DECODING_FORMAT:
-        reader.require(registration.several_groups, "lists of format 4 need layer groups")
+    if number >= DECODING_FORMAT:
+        reader.require(registration.several_groups, "these lists need layer groups")
         masked = reader.count("masked sequences")
         bounded = reader.count("bounded sequences")
     index = -1
@@ -41,6 +43,8 @@ def read_token_lists(reader: Reader, registration: Registration, sequences: list
 
 def earliest_format(sequences: list[Sequence], stated: int, values: int) -> int:
     """Returns the format that the lists must have. `values` is their size in the stated one."""
+    if any(sequence.decoding.grows for sequence in sequences):
+        return GROWING_FORMAT
     masked = [sequence for sequence in sequences if sequence.masks]
     if not masked:
         earlier = LISTS_FORMAT

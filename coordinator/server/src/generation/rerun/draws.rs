@@ -52,7 +52,9 @@ impl DrawCheck {
         let lists = part.apply_to(&mut self.text).ok()?;
         let mut tokens = part.tokens.clone();
         let is_false = |&index: &usize| {
-            self.drawn(&lists, index, part.tokens.start) != Some(self.text.completion[index])
+            let first = part.tokens.start;
+            self.drawn(&lists, index, first, own_masks.get(index - first))
+                != Some(self.text.completion[index])
         };
         let found = match part.too_far() {
             Some(token) => Some(token.index()),
@@ -68,11 +70,17 @@ impl DrawCheck {
     }
 
     /// Returns token `index` as the lists draw it. They begin at token `first`.
-    fn drawn(&self, lists: &SequenceLists, index: usize, first: usize) -> Option<u32> {
+    fn drawn(
+        &self,
+        lists: &SequenceLists,
+        index: usize,
+        first: usize,
+        mask: Option<&TokenMask>,
+    ) -> Option<u32> {
         if let Some(rows) = &lists.bounded {
             return self
                 .chooser
-                .draw(index, rows.candidates.get(index - first)?);
+                .draw(index, rows.candidates.get(index - first)?, mask);
         }
         let served = self.text.completion[index];
         // Otherwise the circuit decides the token, and the job's failure starts the rerun.

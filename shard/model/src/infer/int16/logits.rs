@@ -7,7 +7,7 @@ use super::accelerator::{Accelerator, GenerationError, Pass, PassOutput, TokenRe
 use super::decode::{self, head_products, normalise_rows};
 use super::shape;
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::circuit::decoding::Chooser;
+use obelysk_protocol::circuit::decoding::{Chooser, Chosen};
 use obelysk_protocol::circuit::descriptor::{Bias, Int16Model};
 use obelysk_protocol::circuit::lists::{TokenList, TokenMask};
 use obelysk_protocol::circuit::sampling::Noise;
@@ -60,12 +60,12 @@ impl<'a> Choice<'a> {
         matches!(self, Self::Decoded { .. })
     }
 
-    fn choose(&self, logits: &[i32]) -> Result<u32, InferError> {
-        let id = match *self {
+    fn choose(&self, logits: &[i32]) -> Result<Chosen, InferError> {
+        let chosen = match *self {
             Self::Largest(noise) => {
                 let mut logits = logits.to_vec();
                 noise.iter().for_each(|noise| noise.add_to(0, &mut logits));
-                TokenList::from_logits(&logits, 1, None).map(|list| list.anchor)
+                TokenList::from_logits(&logits, 1, None).map(|list| list.anchor.into())
             }
             Self::Decoded {
                 chooser,
@@ -75,9 +75,9 @@ impl<'a> Choice<'a> {
                 .choose(index, logits, mask)
                 // Clients refuse a mask of only suppressed tokens. One that a cluster gets anyway must
                 // not fail the other sequences of its pass.
-                .or_else(|| mask?.choose(logits)),
+                .or_else(|| mask?.choose(logits).map(Chosen::from)),
         };
-        id.ok_or(InferError::Drawn)
+        chosen.ok_or(InferError::Drawn)
     }
 }
 
@@ -141,11 +141,12 @@ pub(in crate::infer) fn next_tokens(
     source: &dyn Source,
     x: &[i32],
     choices: &[Choice<'_>],
-) -> Result<Vec<u32>, InferError> {
+) -> Result<Vec<Chosen>, InferError> {
     if !choices.iter().any(Choice::needs_logits) {
         let rows: Vec<u32> = (0..choices.len() as u32).collect();
         let noise: Vec<Option<Noise>> = choices.iter().map(Choice::noise).collect();
-        return decode::next_tokens(model, source, x, &rows, &noise, rows.len());
+        let ids = decode::next_tokens(model, source, x, &rows, &noise, rows.len())?;
+        return Ok(ids.into_iter().map(Chosen::from).collect());
     }
     // All rows share one pass over the head's weights.
     let states = x.chunks(ROWS_PER_HEAD_PASS * model.width as usize);
@@ -167,7 +168,7 @@ pub(super) fn next_tokens_on(
     source: &dyn Source,
     x: &[i32],
     choices: &[Choice<'_>],
-) -> Result<Vec<u32>, GenerationError> {
+) -> Result<Vec<Chosen>, GenerationError> {
     let requests = requests(0.., choices);
     let output = run_head(accelerator, model, source, x, &requests)?;
     Ok(tokens_of_output(model, choices, &requests, &output)?)
@@ -192,19 +193,19 @@ pub(in crate::infer) fn tokens_of_output(
     choices: &[Choice<'_>],
     requests: &[TokenRequest],
     output: &[i32],
-) -> Result<Vec<u32>, InferError> {
+) -> Result<Vec<Chosen>, InferError> {
     let (largest, mut logits) = split_output(model, requests, output)?;
-    let mut ids: Vec<u32> = largest.iter().map(|id| id.cast_unsigned()).collect();
-    let decoded: Vec<(&mut u32, &Choice<'_>, &[i32])> = (ids.iter_mut().zip(choices))
+    let mut tokens: Vec<Chosen> = largest.iter().map(|id| id.cast_unsigned().into()).collect();
+    let decoded: Vec<(&mut Chosen, &Choice<'_>, &[i32])> = (tokens.iter_mut().zip(choices))
         .filter(|(_, choice)| choice.needs_logits())
-        .filter_map(|(id, choice)| Some((id, choice, logits.next()?)))
+        .filter_map(|(token, choice)| Some((token, choice, logits.next()?)))
         .collect();
-    let choose = |(id, choice, logits): (&mut u32, &Choice<'_>, &[i32])| {
-        choice.choose(logits).map(|chosen| *id = chosen)
+    let choose = |(token, choice, logits): (&mut Chosen, &Choice<'_>, &[i32])| {
+        choice.choose(logits).map(|chosen| *token = chosen)
     };
     let outcomes: Vec<Result<(), InferError>> = decoded.into_par_iter().map(choose).collect();
     outcomes.into_iter().collect::<Result<(), _>>()?;
-    Ok(ids)
+    Ok(tokens)
 }
 
 fn run_head(

@@ -209,6 +209,14 @@ impl GivenCompletion {
         }
     }
 
+    fn check_candidate_count(&self, lists: &SequenceLists) -> Result<(), ListsError> {
+        let limit = lists::max_candidates(!self.masks.is_empty());
+        match lists.candidate_count() > limit {
+            true => Err(ListsError::TooManyCandidates(limit)),
+            false => Ok(()),
+        }
+    }
+
     fn input(&self) -> PublicInput {
         PublicInput {
             ids: self.ids(),
@@ -244,6 +252,7 @@ impl Measured {
             lists.masks.clone_from(&given.masks);
         }
         given.check(descriptor)?;
+        given.check_candidate_count(&lists)?;
         let (model, _) = lists::check_descriptor(descriptor)?;
         let mut input = given.input();
         input.output = lists::encode(std::slice::from_ref(&lists));
@@ -332,6 +341,7 @@ pub(super) fn list_tokens(
                 bounded.candidates.push(row.candidates);
             }
         }
+        given.check_candidate_count(&lists)?;
         progress();
     }
     Ok(lists)
@@ -382,7 +392,7 @@ impl RowMeasurer<'_> {
         if self.is_bounded || mask.is_some() {
             // No gap can be stated here, so the token must be the model's own.
             let candidates = self.chooser.candidates(index, &logits, mask);
-            if self.chooser.draw(index, &candidates) != Some(served) {
+            if self.chooser.draw(index, &candidates, mask) != Some(served) {
                 return Err(ListsError::NotSampled { sequence: 0, index }.into());
             }
             row.candidates = candidates;

@@ -176,6 +176,8 @@ struct SequenceState {
     /// The KV cache on the accelerator. If it exists, those on the CPU are empty.
     accelerator_cache: Option<AcceleratorCache>,
     overflows: OverflowRows,
+    /// The sizes of the growing lists of the tokens that the last chunk requested, or none.
+    listed: Vec<u32>,
 }
 
 impl SequenceState {
@@ -308,6 +310,14 @@ impl Stage {
     pub fn overflows(&self, sequence: u64) -> OverflowRows {
         let state = self.sequences.get(&sequence);
         state.map(|state| state.overflows).unwrap_or_default()
+    }
+
+    /// Returns the sizes of the lists of the tokens that a sequence's last chunk requested, if its
+    /// lists grow.
+    #[must_use]
+    pub fn listed(&self, sequence: u64) -> &[u32] {
+        let state = self.sequences.get(&sequence);
+        state.map_or(&[], |state| &state.listed)
     }
 
     /// Frees a sequence's KV cache and saved rows.
@@ -458,7 +468,7 @@ impl Stage {
             .try_for_each(|repeats| {
                 self.compute_new_rows(descriptor, source, chunks, repeats, &mut states, progress)
             })
-            .and_then(|()| self.output(descriptor, source, chunks, &states));
+            .and_then(|()| self.output(descriptor, source, chunks, &mut states));
         if !matches!(output, Err(GenerationError::Inference(_))) {
             self.sequences
                 .extend(chunks.iter().map(|chunk| chunk.sequence).zip(states));
@@ -478,6 +488,7 @@ impl Stage {
             recurrent: vec![RecurrentCache::default(); layers],
             accelerator_cache: self.active_offload().map(Offload::new_cache),
             overflows: OverflowRows::default(),
+            listed: Vec::new(),
         }
     }
 
@@ -717,12 +728,13 @@ impl Stage {
         descriptor: &Int16Model,
         source: &dyn Source,
         chunks: &[Chunk<'_>],
-        states: &[SequenceState],
+        states: &mut [SequenceState],
     ) -> Result<Vec<i32>, GenerationError> {
         let width = row_width(descriptor, self.segments.end);
         let mut x = Vec::new();
         let mut choices = Vec::new();
-        for (chunk, state) in chunks.iter().zip(states) {
+        for (chunk, state) in chunks.iter().zip(&mut *states) {
+            state.listed.clear();
             let end = chunk.start + chunk.input.len() / self.input_width(descriptor);
             let last_boundary = &state.boundaries[state.boundaries.len() - 1];
             if !self.has_head(descriptor) {
@@ -739,11 +751,16 @@ impl Stage {
         if choices.is_empty() {
             return Ok(x);
         }
-        let ids = match self.active_offload().map(Offload::accelerator) {
+        let tokens = match self.active_offload().map(Offload::accelerator) {
             Some(device) => logits::next_tokens_on(device, descriptor, source, &x, &choices)?,
             None => logits::next_tokens(descriptor, source, &x, &choices)?,
         };
-        Ok(ids.into_iter().map(u32::cast_signed).collect())
+        let mut sizes = tokens.iter().map(|token| token.listed);
+        for (chunk, state) in chunks.iter().zip(states) {
+            let own = sizes.by_ref().take(chunk.token_rows);
+            state.listed.extend(own.filter(|&size| size > 0));
+        }
+        Ok(tokens.iter().map(|token| token.id.cast_signed()).collect())
     }
 
     /// Returns the lists of these tokens of a given completion, counted from the first of them. The
