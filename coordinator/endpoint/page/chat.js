@@ -31,6 +31,8 @@ class TurnView {
   #isCompressed = false;
   #notCompressed;
   #verificationCount = 0;
+  /** Whether the answer was rejected, or its verification ended without a verdict. */
+  #hasFailed = false;
 
   constructor(turn) {
     this.turn = turn;
@@ -41,7 +43,13 @@ class TurnView {
     find("#chat").append(this.exchange.node);
   }
 
+  /** Whether later prompts have this turn. A server could steer them with text that it never proves. */
+  get isHistory() {
+    return !this.turn.brokenOff && !this.#hasFailed && Boolean(textOf(this.turn.chunks).trim());
+  }
+
   #show(verdict) {
+    this.#hasFailed = verdict.tone === "failed" || Boolean(verdict.isUnverified);
     const note = this.turn.stopped ? (this.turn.brokenOff ? "The server broke off this answer." : "The answer was stopped.") : verdict.note;
     this.exchange.show(verdict.spans ?? [{ text: textOf(this.turn.chunks) }], note);
     const save = () => download(`${this.turn.proofId}.obk`, this.#proof);
@@ -72,6 +80,8 @@ class TurnView {
       }
       const missing = (!compressed || this.#notCompressed) && (await this.#download(false));
       if (missing) this.#show(unverified([NO_PROOF[missing.state] ?? "There is no proof", missing.reason].filter(Boolean).join(": ")));
+      // On a server that proves nothing, no turn is verified, and the chat still needs its history.
+      if (missing?.state === "not_asked") this.#hasFailed = false;
     } catch (error) {
       this.#show(unverified(error.message));
     }
@@ -156,7 +166,7 @@ async function receive({ turn, exchange }, signal) {
  * Returns whether the model wrote anything. If not, the question is removed again.
  */
 export async function ask(model, question, { temperature, maxTokens, compressed }, signal) {
-  const answered = views.filter(({ turn }) => textOf(turn.chunks).trim());
+  const answered = views.filter((view) => view.isHistory);
   const history = answered.flatMap(({ turn }) => [
     { role: "user", content: turn.question },
     { role: "assistant", content: textOf(turn.chunks) },

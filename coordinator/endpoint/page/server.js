@@ -3,6 +3,8 @@
 const KEY = "obelysk-key";
 /** How long a request for a proof's state waits. It is short, so that the progress keeps moving. */
 const POLL_SECONDS = 2;
+/** How often a request for a proof is repeated while the server is away, as during a restart. */
+const PROOF_RETRIES = 30;
 /** The proofs that this page can check. Without these parameters, the server would also prove for earlier verifiers. */
 const PROOF_FORMS = "scope=conversation&grammar=2&continued=true";
 /** The parameter that asks for an answer's compressed proof instead. */
@@ -77,7 +79,20 @@ async function* eventsOf(response) {
 export const latestProofs = async () => (await json(`/v1/proofs?${PROOF_FORMS}`)).data;
 
 /** Downloads a proof's file. */
-export const proofFile = (id, { compressed = false } = {}) => bytes(`/v1/proofs/${encodeURIComponent(id)}/proof.obk?${compressed ? COMPRESSED_FORM : PROOF_FORMS}`);
+export const proofFile = (id, { compressed = false } = {}) =>
+  patiently(() => bytes(`/v1/proofs/${encodeURIComponent(id)}/proof.obk?${compressed ? COMPRESSED_FORM : PROOF_FORMS}`));
+
+/** Repeats a request for a proof while the server cannot be reached. */
+async function patiently(send) {
+  for (let retries = 0; ; retries++) {
+    try {
+      return await send();
+    } catch (error) {
+      if (retries === PROOF_RETRIES || ![0, 502, 503, 504].includes(error.status)) throw error;
+    }
+    await new Promise((resolve) => setTimeout(resolve, 1000 * POLL_SECONDS));
+  }
+}
 
 /** Polls a proof and yields its state until that state is final. With `demands`, it asks once for a proof that the server lacks. */
 export async function* proofStates(id, { compressed = false, demands = false } = {}) {
@@ -85,7 +100,7 @@ export async function* proofStates(id, { compressed = false, demands = false } =
   let mayDemand = demands;
   for (;;) {
     const path = `/v1/proofs/${encodeURIComponent(id)}?wait=${wait}&${compressed ? COMPRESSED_FORM : PROOF_FORMS}`;
-    let state = await json(path);
+    let state = await patiently(() => json(path));
     if (mayDemand && ["not_asked", "expired"].includes(state.state)) {
       mayDemand = false;
       state = await (await request(path, { method: "POST", headers: { "content-type": "application/json" } })).json();

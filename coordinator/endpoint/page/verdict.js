@@ -11,7 +11,7 @@ const MAX_SKEW_S = 300;
 export const pending = (label, summary) => ({ tone: "pending", label, summary, facts: [] });
 
 /** The verdict when the answer could be neither accepted nor rejected. */
-export const unverified = (reason) => ({ tone: "caution", label: "Not verified", summary: sentence(reason), facts: [] });
+export const unverified = (reason) => ({ tone: "caution", label: "Not verified", summary: sentence(reason), facts: [], isUnverified: true });
 
 /** The verdict on a proof of another model than the chosen one. `name` is its name, if this server has it. */
 export function otherModel(modelId, name) {

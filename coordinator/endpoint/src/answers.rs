@@ -24,7 +24,6 @@ use obelysk_net::identity::unix_now;
 use obelysk_net::service::masks::MaskSource;
 use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::circuit::lists::max_candidates;
-use obelysk_protocol::circuit::lists::max_candidates;
 use obelysk_response::reply::{EncodedPrompt, Reply, ReplyDecoder, ReplyFormat, Request, Step};
 use obelysk_text::tokenizer::Tokenize;
 use serde_json::Value;

@@ -66,7 +66,7 @@ pub(super) enum Command {
         requirements: (u8, Vec<u64>),
         /// The estimated cost of each group. It is empty for a job without groups.
         estimate: Vec<ItemEstimates>,
-        /// Whether nodes before release 0.2.2 cannot read the specification.
+        /// Whether nodes before release 0.3.0 cannot read the specification.
         needs_upgraded_nodes: bool,
         /// The states that it reads and leaves, if it is a link of a continued proof.
         link: Option<LinkStates>,
@@ -89,7 +89,7 @@ pub(super) enum Command {
         gpus: u16,
         can_prove_groups: bool,
     },
-    /// Nodes before release 0.2.2 cannot read a job that this leader took over.
+    /// Nodes before release 0.3.0 cannot read a job that this leader took over.
     RequireUpgradedNodes {
         job: JobId,
     },

@@ -9,7 +9,7 @@ pub(crate) fn layer_groups(registered: &Registered) -> Option<Groups> {
     registered.is_grouped().then(|| registered.groups())
 }
 
-/// Returns whether nodes before release 0.2.2 cannot read a statement. They read any other format,
+/// Returns whether nodes before release 0.3.0 may be unable to read a statement. They read any other format,
 /// however large it is.
 pub(crate) fn needs_upgraded_nodes(statement: &PublicInput) -> bool {
     lists::format(statement) >= Some(lists::DECODING_FORMAT)
@@ -21,7 +21,7 @@ pub(crate) fn is_upgraded(release: &str) -> bool {
     let numbers = release
         .split(['.', '-', '+'])
         .map_while(|part| part.parse::<u32>().ok());
-    numbers.ge([0, 2, 2])
+    numbers.ge([0, 3, 0])
 }
 
 #[cfg(test)]
@@ -30,8 +30,8 @@ mod tests {
 
     #[test]
     fn releases_are_compared_by_their_numbers() {
-        let upgraded = ["0.2.2", "0.2.2+abc", "0.2.10", "1.0.0"];
+        let upgraded = ["0.3.0", "0.3.0+abc", "0.10.0", "1.0.0"];
         assert!(upgraded.into_iter().all(is_upgraded));
-        assert!(!["0.2.1", "0.1.9", "", "x"].into_iter().any(is_upgraded));
+        assert!(!["0.2.2", "0.1.9", "", "x"].into_iter().any(is_upgraded));
     }
 }

@@ -742,8 +742,8 @@ pub struct VerifyArgs {
     /// Require this prompt. It is tokenised and compared token by token.
     #[arg(long)]
     pub prompt: Option<String>,
-    /// Require the prompt of this API request: a JSON body that was sent to `serve`, with its
-    /// messages and tools. Its sampling parameters are compared only with `--response`.
+    /// Require an answer to this API request: a JSON body that was sent to `serve`. Without
+    /// `--response`, also give the options that accept its sampling and its schema.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["prompt", "chat", "text"])]
     pub prompt_from: Option<PathBuf>,
     /// Options that require a whole response to that request.

@@ -62,7 +62,7 @@ impl From<Output> for RunOutput {
 /// The commands that judge warnings.
 const VERIFYING_COMMANDS: [&[&str]; 6] = [
     &["verify"],
-    &["audit", "check"],
+    &["audit"],
     &["log", "receipts"],
     &["chain", "key"],
     &["chain", "template"],

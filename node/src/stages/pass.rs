@@ -142,9 +142,6 @@ pub(super) fn run_pass<'a>(
             Err(
                 ScoreError::TooFar(index) | ScoreError::Lists(ListsError::NotSampled { index, .. }),
             ) => Err(TooFar::new(index)),
-            Err(ScoreError::Lists(ListsError::TooManyCandidates(_))) => {
-                Err(TooFar::new(tokens.start))
-            }
             lists => Ok(lists?),
         };
         scored.push(ScoredTokens::new(tokens.clone(), result));

@@ -486,7 +486,8 @@ impl<'a> Matcher<'a> {
         let recorded = &self.clients.requests[requested.request_index];
         let request = recorded.reading_of(entry).unwrap_or(&recorded.request);
         let mut options = DecodingOption::ALL.iter().map(|option| option.name());
-        let is_waived = |name| request.ignores(name) && !recorded.request.ignores(name);
+        let is_obeyable = |name| recorded.readings().any(|other| !other.ignores(name));
+        let is_waived = |name| request.ignores(name) && is_obeyable(name);
         let lacks_limit = TOKEN_LIMITS.iter().any(|name| request.ignores(name));
         self.ignored_options +=
             usize::from(options.any(is_waived) || lacks_limit || entry.has_earlier_top_k(request));

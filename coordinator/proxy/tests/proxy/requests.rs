@@ -45,12 +45,11 @@ fn the_server_chooses_no_model_temperature_or_limit() {
         (&json!(0), &Value::Null)
     );
     assert!(sent["max_completion_tokens"].is_u64());
-    for unusable in [1e-5, 5.0] {
-        let mut request = chat(false);
-        request["temperature"] = json!(unusable);
-        proxy.post(CHAT, &request);
-        assert_eq!(last_chat(&server)["temperature"], 0);
-    }
+    let mut request = chat(false);
+    request["temperature"] = json!(1e-5);
+    proxy.post(CHAT, &request);
+    assert_eq!(server::chats(&server).len(), 2);
+    assert_eq!(last_chat(&server)["temperature"], 0);
 
     let options = "--max-tokens 50 --default-sampling temperature=0.5";
     proxy.restart(&server, options);

@@ -24,7 +24,7 @@ use obelysk_net::identity::NodeKeyId;
 use obelysk_net::service::generate::Prompt;
 use obelysk_net::service::head::EncodedRequest;
 use obelysk_net::service::score::ScoredTokens;
-use obelysk_net::service::stages::{Chunk, Prefix, from_payload};
+use obelysk_net::service::stages::{Chunk, MAX_PASS_ROWS, Prefix, from_payload};
 
 use super::drafts::{Draft, DraftRequest, Drafter, Source};
 use super::fairness::{Account, Amounts};
@@ -135,6 +135,7 @@ struct Sequence {
     first_out_of_range: Option<usize>,
     /// The same for wrapped values alone.
     first_wrapped: Option<usize>,
+    has_growing_lists: bool,
     /// The sizes of the growing lists of the tokens in the last stage's response.
     listed: Vec<u32>,
     outputs: Outputs,
@@ -321,6 +322,9 @@ impl Pipeline {
             }
             _ => false,
         };
+        let grows = |prompt: &Prompt| prompt.decoding().is_ok_and(|it| it.has_growing_lists());
+        let has_growing_lists =
+            matches!(&role, SequenceRole::Generating { prompt, .. } if grows(prompt));
         self.sequences.insert(
             number,
             Sequence {
@@ -337,6 +341,7 @@ impl Pipeline {
                 is_repeat,
                 first_out_of_range: None,
                 first_wrapped: None,
+                has_growing_lists,
                 listed: Vec::new(),
                 outputs: Outputs::default(),
             },
@@ -660,7 +665,10 @@ impl Pipeline {
     /// Records the sizes of the growing lists of the tokens that the last stage is returning.
     pub(super) fn note_listed(&mut self, listed: BTreeMap<u64, Vec<u32>>) {
         for (number, sizes) in listed {
-            if let Some(sequence) = self.sequences.get_mut(&number) {
+            if let Some(sequence) = self.sequences.get_mut(&number)
+                && sequence.has_growing_lists
+                && sizes.len() <= MAX_PASS_ROWS
+            {
                 sequence.listed = sizes;
             }
         }

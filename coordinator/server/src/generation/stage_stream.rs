@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use obelysk_net::identity::Id;
-use obelysk_net::service::score::ScoredTokens;
+use obelysk_net::service::score::{MAX_LISTS_BYTES, ScoredTokens};
 use obelysk_net::service::stages::{FromNode, MAX_PASS_BYTES, MAX_PASS_ROWS, ToNode};
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
@@ -147,16 +147,17 @@ async fn read_frames(
     recv: &mut RecvStream,
 ) -> Result<(), ServiceError> {
     while let Some((mut frame, length)) = service::receive_header::<FromNode>(recv).await? {
+        let lists_bytes = ScoredTokens::payload_bytes(frame.scored_mut()) as u64;
         let limit = match &frame {
             FromNode::Output { model, .. }
             | FromNode::Rows { model, .. }
-            | FromNode::Rerun { model, .. } => shape_of(shared, model)
-                .map_or(0, |shape| shape.largest_row_bytes() * MAX_PASS_ROWS)
-                as u64,
+            | FromNode::Rerun { model, .. } => shape_of(shared, model).map_or(0, |shape| {
+                (shape.largest_row_bytes() * MAX_PASS_ROWS) as u64
+                    + lists_bytes.min(MAX_LISTS_BYTES)
+            }),
             _ => 0,
         };
-        let lists_bytes = ScoredTokens::payload_bytes(frame.scored_mut()) as u64;
-        if length > limit.saturating_add(lists_bytes).min(MAX_PASS_BYTES) {
+        if length > limit.min(MAX_PASS_BYTES) {
             return Err(ServiceError::Invalid(format!(
                 "a payload of {length} bytes"
             )));

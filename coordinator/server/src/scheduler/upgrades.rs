@@ -1,4 +1,4 @@
-//! Finds the jobs that nodes before release 0.2.2 cannot read, for their token lists or because they are
+//! Finds the jobs that nodes before release 0.3.0 cannot read, for their token lists or because they are
 //! links of continued proofs, and tells their clients which nodes to upgrade.
 
 use obelysk_coordinator_core::{JobId, NodeId};
@@ -55,7 +55,7 @@ impl Scheduler {
         let outdated = self.state.outdated_nodes(job);
         (!outdated.is_empty()).then(|| {
             format!(
-                "nodes before release 0.2.2 cannot prove this job's decoding or its long token \
+                "nodes before release 0.3.0 cannot prove this job's decoding or its long token \
                  lists; upgrade {}",
                 self.names(&outdated)
             )
@@ -66,7 +66,7 @@ impl Scheduler {
     pub(super) fn link_memory(&self, model: &[u8; 32]) -> Result<u64, String> {
         self.state.link_memory(model).map_err(|outdated| {
             format!(
-                "nodes before release 0.2.2 cannot make continued proofs; upgrade {}",
+                "nodes before release 0.3.0 cannot make continued proofs; upgrade {}",
                 self.names(&outdated)
             )
         })

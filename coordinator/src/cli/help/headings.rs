@@ -56,7 +56,10 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "API requests and responses",
                 "prompt-from response extra-proof sent-at unfinished log-key default-sampling",
             ),
-            ("Continued proofs", "checkpoint save-checkpoint"),
+            (
+                "Continued proofs",
+                "checkpoint checkpoint-id save-checkpoint",
+            ),
             ("Warnings", "strict allow"),
             (
                 "Expected decoding",
@@ -141,6 +144,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             DEVICE,
             CLUSTER,
             SEED_POLICY,
+            ("Warnings", "strict allow"),
             ("Report", "recipient out store privacy permanent secrets"),
         ],
     ),

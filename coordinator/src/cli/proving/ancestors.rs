@@ -21,9 +21,17 @@ pub struct CheckpointArgs {
     /// from the prover: a false one makes any answer pass. Can be repeated.
     #[arg(long, value_name = "FILE", conflicts_with = "batch")]
     pub checkpoint: Vec<PathBuf>,
+    /// Require each `--checkpoint` to have one of these ids, so that its file need not be trusted. Can
+    /// be repeated.
+    #[arg(long, value_name = "HEX", requires = "checkpoint", value_parser = parse_checkpoint_id)]
+    pub checkpoint_id: Vec<Digest>,
     /// Store the checkpoint of the last proof, if that is accepted. The file contains the text's tokens.
     #[arg(long, value_name = "FILE", conflicts_with = "batch")]
     pub save_checkpoint: Option<PathBuf>,
+}
+
+fn parse_checkpoint_id(text: &str) -> Result<Digest, &'static str> {
+    hex::FromHex::from_hex(text).map_err(|_| "a checkpoint's id has 64 hexadecimal digits")
 }
 
 struct Ancestor<'a> {
@@ -51,6 +59,13 @@ impl<'a> Ancestors<'a> {
         for (index, path) in args.checkpoints.checkpoint.iter().enumerate() {
             let checkpoint = Checkpoint::read(&read_bounded(path, MAX_PROOF_BYTES)?)
                 .map_err(|error| Failure::input(format!("{}: {error}", path.display())))?;
+            let ids = &args.checkpoints.checkpoint_id;
+            if !ids.is_empty() && !ids.contains(checkpoint.id()) {
+                let (path, id) = (path.display(), hex(checkpoint.id()));
+                return Err(Failure::input(format!(
+                    "{path} has the id {id}, which no --checkpoint-id names"
+                )));
+            }
             known.push(Ancestor {
                 checkpoint,
                 path,

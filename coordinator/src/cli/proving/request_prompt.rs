@@ -2,9 +2,13 @@
 
 use super::batch::read_text;
 use super::prompts::PromptEncoder;
+use crate::cli::args::VerifyArgs;
 use crate::cli::common::exit::Failure;
 use obelysk_endpoint::Dialect;
 use obelysk_node::ModelFolder;
+use obelysk_protocol::circuit::Sampling;
+use obelysk_protocol::verifier::Verdict;
+use obelysk_response::reply::{Request, SeedSource, read_parameters};
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_sdk::{WarningCode, Warnings};
 use std::path::Path;
@@ -56,4 +60,63 @@ pub fn read(model: &ModelFolder, file: &Path) -> Result<Vec<RequestPrompt>, Fail
     }
     prompts.dedup_by(|a, b| a.ids == b.ids);
     Ok(prompts)
+}
+
+/// Returns the request's parameters.
+pub fn parameters(file: &Path) -> Result<Request, Failure> {
+    read_parameters(read_text(file)?.as_bytes())
+        .map_err(|error| Failure::input(format!("{}: {error}", file.display())))
+}
+
+/// Returns the ways in which the selected answer of a valid proof may not be the requested one. It
+/// `is_cut_off` unless it ends with an end token.
+pub fn compare(
+    request: &Request,
+    args: &VerifyArgs,
+    verdict: &Verdict,
+    is_cut_off: bool,
+) -> Warnings {
+    let mut warnings = Warnings::default();
+    let Some(score) = verdict.scores().get(args.sequence) else {
+        return warnings;
+    };
+    let proved = score.decoding();
+    // Other options say which seed passes, unless the request has a single one.
+    let has_seed = request.seed_source == SeedSource::Client && request.choices_per_prompt == 1;
+    let sampling = request.sampling().map(|requested| Sampling {
+        seed: proved
+            .sampling()
+            .filter(|_| !has_seed)
+            .unwrap_or(requested)
+            .seed,
+        ..requested
+    });
+    // `--temperature` can state the server's default sampling.
+    let is_stated = sampling.is_none() && args.temperature.is_some();
+    let difference = request.decoding.sampled(sampling).first_difference(proved);
+    let lacks_masks = request.decoding.constraint.is_some() && score.masks().is_empty();
+    let disobeyed =
+        (difference.filter(|_| !is_stated)).or(lacks_masks.then_some("response_format"));
+    let text = |name| format!("the answer does not have the request's `{name}`");
+    warnings.add_all(WarningCode::WAIVED_PARAMETER, disobeyed.map(text));
+
+    let has_own_ends = !request.decoding.ends.are_the_models() || request.stops != args.stop;
+    let text = "only `--response` shows that the answer follows the request's strict tools, `stop` and \
+                end tokens";
+    let is_uncompared = request.has_strict_tools || has_own_ends;
+    warnings.add_all(
+        WarningCode::IGNORED_PARAMETER,
+        is_uncompared.then_some(text),
+    );
+
+    let tokens = score.tokens().len();
+    let limit = args.max_tokens.or(request.max_tokens);
+    let is_early = is_cut_off && request.stops.is_empty() && limit != Some(tokens);
+    let is_late = limit.is_some_and(|limit| tokens > limit);
+    let text = "the answer ends neither at an end token nor at the request's `max_tokens`";
+    warnings.add_all(
+        WarningCode::EARLY_CUTOFF,
+        (is_early || is_late).then_some(text),
+    );
+    warnings
 }

@@ -122,6 +122,15 @@ fn verify_and_print(
         let doubts = ranking.distrust(verdict.accepted(), decoder);
         caveats.add_all(WarningCode::PROVER_CANDIDATES, doubts);
     }
+    if let Some((file, verdict)) = args.prompt_from.as_ref().zip(valid) {
+        let statement = verdict.accepted();
+        let ends = decoder.completion_ends(&statement.ids, &statement.sequences);
+        let is_cut_off = ends.get(args.sequence) == Some(&Some(CompletionEnd::CutOff));
+        let request = request_prompt::parameters(file)?;
+        caveats.append(&request_prompt::compare(
+            &request, args, verdict, is_cut_off,
+        ));
+    }
     let mut all_warnings = caveats.clone();
     all_warnings.append(notes);
     let proved_warnings = valid.map(|verdict| verification.warnings(verdict));
@@ -245,6 +254,7 @@ fn statement_kind(args: &VerifyArgs, decoder: &TextDecoder, verdict: &Verdict) -
     }
     let ends = decoder.completion_ends(&statement.ids, &statement.sequences);
     let is_cut = args.max_tokens.is_none()
+        && args.prompt_from.is_none()
         && args.stop.is_empty()
         && ends.contains(&Some(CompletionEnd::CutOff));
     let has_prompt =

@@ -10,6 +10,7 @@ use obelysk_endpoint::checkpoint::LogKey;
 use obelysk_endpoint::seed::HiddenSampling;
 use obelysk_endpoint::{Prove, Sampling, SamplingSetting, VerifierLevel};
 use obelysk_protocol::verifier::Tolerance;
+use obelysk_sdk::{WarningCode, WarningPolicy};
 use std::path::PathBuf;
 
 /// A cluster's node or an upstream may be using this machine's GPUs, so `serve` has another default.
@@ -248,6 +249,17 @@ pub struct SeedPolicyArgs {
     /// operator could have dictated them with a schema or a bias of its own.
     #[arg(long)]
     pub allow_schemas: bool,
+}
+
+impl SeedPolicyArgs {
+    /// Returns the warnings that an audit allows. Its tolerance and these options name their own risks.
+    pub fn policy(&self, warnings: &StrictArgs) -> WarningPolicy {
+        (warnings.policy())
+            .allowing(WarningCode::TOLERANCE, true)
+            .allowing(WarningCode::SERVER_SEED, self.allow_seeds.is_some())
+            .allowing(WarningCode::UNCOMPARED_MASKS, self.allow_schemas)
+            .allowing(WarningCode::UNCOMPARED_DECODING, self.allow_schemas)
+    }
 }
 
 /// Arguments that tie the audited log to what clients and auditors saw earlier.
@@ -503,6 +515,9 @@ pub struct AuditArgs {
     /// Clients' receipts and earlier roots.
     #[command(flatten)]
     pub history: HistoryArgs,
+    /// Options that fail on warnings, if there are receipts or requests.
+    #[command(flatten)]
+    pub warnings: StrictArgs,
     /// Number of prover processes, if the CPU proves.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub nodes: u32,

@@ -122,11 +122,7 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
         assessment.warnings.add(WarningCode::OPERATOR_SAMPLE, text);
     }
     if assessment.passed() {
-        let policy = (args.warnings.policy())
-            .allowing(WarningCode::TOLERANCE, true)
-            .allowing(WarningCode::SERVER_SEED, args.seeds.allow_seeds.is_some())
-            .allowing(WarningCode::UNCOMPARED_MASKS, args.seeds.allow_schemas)
-            .allowing(WarningCode::UNCOMPARED_DECODING, args.seeds.allow_schemas);
+        let policy = args.seeds.policy(&args.warnings);
         let outcome = crate::cli::proving::strict::check(policy, &assessment.warnings);
         outcome.map_err(|refused| reject(refused.to_string()))?;
     }

@@ -151,7 +151,10 @@ impl Prompt {
             text.masks.resize(text.completion.len(), TokenMask::free());
         }
         // Clusters of earlier releases keep scoring the texts that they can.
-        if text.is_masked || text.decoding().as_ref() != Ok(decoding) {
+        if text.is_masked
+            || decoding.has_growing_lists()
+            || text.decoding().as_ref() != Ok(decoding)
+        {
             text.decoding_words = Some(decoding.to_words());
         }
         text

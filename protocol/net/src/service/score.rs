@@ -25,9 +25,9 @@ use super::{Dialer, ServiceError};
 /// The service's name.
 pub const SERVICE: &str = "score/1";
 /// Maximum [size](request_tokens) of the scored texts of one request. A token's lists have less than
-/// 4 KiB on average, so this bounds the responses that a slow client leaves with the coordinator.
+/// 8 KiB on average, so this bounds the responses that a slow client leaves with the coordinator.
 pub const MAX_REQUEST_TOKENS: usize = 1 << 16;
-/// Maximum size of the lists of one [`ScoredTokens`].
+/// Maximum size of the lists in the payload of one frame.
 pub const MAX_LISTS_BYTES: u64 = (lists::MAX_OUTPUT_VALUES * size_of::<i64>()) as u64;
 /// Maximum number of words in the decodings of one request. With its tokens, they fit a header.
 const MAX_REQUEST_WORDS: usize = 1 << 17;
@@ -177,6 +177,7 @@ impl ScoredTokens {
     pub fn take_payload(parts: &mut [Self], payload: &mut Vec<u8>) -> Result<(), ListsError> {
         let start = payload.len().checked_sub(Self::payload_bytes(parts));
         let bytes = payload.split_off(start.ok_or(ListsError::Malformed("they are cut off"))?);
+        payload.shrink_to_fit();
         let mut values = bytes.as_chunks().0.iter().copied().map(i64::from_le_bytes);
         for part in parts.iter_mut().filter(|part| part.payload_values > 0) {
             part.lists = values.by_ref().take(part.payload_values).collect();

@@ -370,9 +370,13 @@ pub enum FromNode {
         /// Whether the node understands [`ChunkKind::Masked`], which earlier releases do not.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         can_mask: bool,
-        /// Whether the node understands [`ChunkKind::Decoded`] and [`ChunkKind::Listed`], which earlier
-        /// releases do not.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        /// Whether the node understands [`ChunkKind::Decoded`] and [`ChunkKind::Listed`] with every
+        /// decoding. Release 0.2.2 sends the key `can_decode`, but fails on growing lists.
+        #[serde(
+            default,
+            rename = "can_decode_2",
+            skip_serializing_if = "std::ops::Not::not"
+        )]
         can_decode: bool,
         /// Whether the node knows layer groups, which earlier releases do not.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]

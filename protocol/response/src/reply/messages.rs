@@ -34,7 +34,8 @@ impl MessageError {
 /// newline.
 ///
 /// # Errors
-/// No messages, a missing or unsupported role, tool calls, or content other than text.
+/// No messages, a missing or unsupported role, tool calls, or content other than text. With
+/// [`Roles::Any`], also a name or reasoning.
 pub fn read(messages: &[Map<String, Value>], roles: Roles) -> Result<Vec<Message>, MessageError> {
     if messages.is_empty() {
         return Err(MessageError {
@@ -42,11 +43,24 @@ pub fn read(messages: &[Map<String, Value>], roles: Roles) -> Result<Vec<Message
             problem: "is empty: give at least one",
         });
     }
-    messages
-        .iter()
-        .enumerate()
-        .map(|(index, message)| read_message(index, message, roles))
-        .collect()
+    let read_whole = |(index, message): (usize, &Map<String, Value>)| {
+        // A template may print these, and a `Message` has no room for them. The API keeps them itself.
+        let is_given = |field: &&str| {
+            message
+                .get(*field)
+                .is_some_and(|it| !it.is_null() && it != "")
+        };
+        match ["name", "reasoning_content", "reasoning"]
+            .into_iter()
+            .find(is_given)
+        {
+            Some(field) if roles == Roles::Any => {
+                invalid(index, field, "is supported only by `obelysk serve`")
+            }
+            _ => read_message(index, message, roles),
+        }
+    };
+    messages.iter().enumerate().map(read_whole).collect()
 }
 
 /// Whether a role is a standard one in another spelling, such as `User`. Many templates would

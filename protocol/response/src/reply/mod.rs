@@ -77,7 +77,7 @@ pub use parameters::changes_answer;
 pub use prompt::{Chat, Completion, EncodedPrompt, Prompt};
 #[doc(hidden)]
 pub use rebuild::prompt_warnings;
-pub use rebuild::{rebuild_prompt, skipped_parameters};
+pub use rebuild::{read_parameters, rebuild_prompt, skipped_parameters};
 pub use request::{MAX_ANSWERS, Request, RequestRules, read_request};
 pub(crate) use responses::ToolNames;
 pub use responses::{ResponseContext, ResponseWriter, to_chat_request};

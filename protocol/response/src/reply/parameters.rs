@@ -241,6 +241,12 @@ const PARAMETERS: &[Parameter] = &[
     unsupported("chat_template", Text, &[], NO_TEMPLATE),
     reported("chat_template_kwargs", Object, &[]),
     reported("continue_final_message", Boolean, &[]),
+    unsupported(
+        "documents",
+        Any,
+        &["[]"],
+        "put them into `chat_template_kwargs`",
+    ),
     sampler("dry_multiplier", NOT_NEGATIVE, &["0"], NOT_AVAILABLE),
     sampler("dynatemp_range", ANY_NUMBER, &["0"], NOT_AVAILABLE),
     unsupported("grammar", Text, &["\"\""], NO_SCHEMA),

@@ -1,11 +1,13 @@
 //! Rebuilds the prompt of an API request, so that a verifier need not trust the server's.
 
+use super::abilities::Abilities;
 use super::api::Api;
 use super::dialect::Dialect;
 use super::error::RequestError;
+use super::fields::{Fields, Kind};
 use super::level::VerifierLevel;
 use super::prompt::Prompt;
-use super::request::{self, LeveledFields, RequestRules};
+use super::request::{self, LeveledFields, Request, RequestRules};
 use super::translation::translate_saved;
 use super::{conversation, overlap};
 use crate::warnings::Warnings;
@@ -44,7 +46,26 @@ pub fn prompt_warnings(
     Ok(read_prompt(body, dialect)?.warnings(tokenizer, template))
 }
 
-fn read_prompt(body: &[u8], dialect: Dialect) -> Result<Prompt, RequestError> {
+/// Reads the parameters of a request body for [`rebuild_prompt`], as a server that obeys all it can.
+///
+/// # Errors
+/// As [`rebuild_prompt`].
+pub fn read_parameters(body: &[u8]) -> Result<Request, RequestError> {
+    let mut fields = Fields::parse(&as_chat_or_completion(body, Dialect::Current)?)?;
+    let kind = match fields.get("messages") {
+        Some(_) => Kind::Chat,
+        None => Kind::Completion,
+    };
+    // A saved request need not name its model.
+    fields.set("model", "".into());
+    let rules = RequestRules {
+        strict_parameters: false,
+        ..RequestRules::SERVED
+    };
+    request::read_request(kind, &fields.into_body(), rules, |_| Abilities::ALL)
+}
+
+fn as_chat_or_completion(body: &[u8], dialect: Dialect) -> Result<Vec<u8>, RequestError> {
     let api = if read_fields(body, dialect)?.fields.get("input").is_some() {
         Api::Responses
     } else if overlap::is_only_for_messages(body) {
@@ -52,9 +73,13 @@ fn read_prompt(body: &[u8], dialect: Dialect) -> Result<Prompt, RequestError> {
     } else {
         Api::Chat
     };
+    translate_saved(api, body)
+}
+
+fn read_prompt(body: &[u8], dialect: Dialect) -> Result<Prompt, RequestError> {
     let LeveledFields {
         mut fields, level, ..
-    } = read_fields(&translate_saved(api, body)?, dialect)?;
+    } = read_fields(&as_chat_or_completion(body, dialect)?, dialect)?;
     if fields.get("prompt").is_some() && fields.get("messages").is_none() {
         let several = |_| {
             RequestError::invalid_field(

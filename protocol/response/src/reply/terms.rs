@@ -111,7 +111,6 @@ impl Terms {
         };
         let abilities = Abilities {
             default_sampling: self.default_sampling,
-            can_limit_tokens: abilities.can_limit_tokens && !self.ignores_token_limits,
             ..abilities
         };
         read_request(kind, body, rules, |_| abilities)
@@ -142,6 +141,9 @@ impl Terms {
             (options(false), |it| it.can_compose = false),
             (TOKEN_LIMITS.to_vec(), |it| it.can_limit_tokens = false),
         ];
+        let declares_ignored = |name: &str| {
+            declares_ignored(name) || (self.ignores_token_limits && TOKEN_LIMITS.contains(&name))
+        };
         for (names, waive) in waivers {
             let is_waived = |name: &&str| declares_ignored(name) && !request.ignores(name);
             if names.iter().any(is_waived) {

@@ -247,7 +247,7 @@ impl<'a> Replay<'a> {
             model,
             terms,
             has_earlier_top_k,
-            declined_sampling: served.request.ignored != served.unobeyable,
+            declined_sampling: has_earlier_top_k || served.request.ignored != served.unobeyable,
             unobeyable: served.unobeyable,
             prompts: model.encode(&served.request, dialect, exchange.created)?,
             request: served.request,

@@ -17,7 +17,7 @@ async fn collect(mut events: UnboundedReceiver<Result<Event, ApiError>>) -> (Vec
                 }
             }
             Event::MasksEnded => return (ids, true),
-            Event::Cached(_) | Event::OutOfRange => {}
+            Event::Cached(_) | Event::OutOfRange | Event::Listed(_) => {}
         }
     }
 }

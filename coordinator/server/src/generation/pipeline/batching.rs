@@ -3,6 +3,7 @@
 
 use obelysk_net::service::generate::Prompt;
 use obelysk_net::service::stages::{Chunk, ChunkKind};
+use obelysk_protocol::circuit::lists::{MAX_TOP_K, max_candidates};
 
 use super::{MIN_CHUNK_ROWS, Pipeline, Sequence, SequenceRole};
 use crate::generation::fairness::Amounts;
@@ -19,6 +20,9 @@ const MAX_SCORED_ROWS: usize = 32;
 /// Each generating sequence raises that limit by this number, so that scoring keeps up with the
 /// answers that it must score. A scored row costs the CPU about as much as a token with a top-k.
 const SCORED_ROWS_PER_TOKEN: usize = 2;
+/// Number of rows in the stages whose growing lists are wanted. However long those are, a pass then
+/// returns no more than one answer may have.
+const MAX_GROWING_ROWS: usize = max_candidates(false) / MAX_TOP_K as usize;
 
 impl Sequence {
     /// Returns the row that predicts the first token without lists, if the text is being scored.
@@ -98,15 +102,25 @@ impl Pipeline {
         let queue_limits = queued.shares_of(MAX_QUEUED_ROWS);
         let draft_limit = self.draft_limit();
         let mut scoring_limits = self.scoring_limits();
+        let growing = self.sequences.values().filter(|it| it.has_growing_lists);
+        let growing_rows = growing.filter_map(Sequence::scored_rows_in_stages).sum();
+        let mut growing_limit = MAX_GROWING_ROWS.saturating_sub(growing_rows);
         let mut ready = Vec::new();
         for (&number, sequence) in &mut self.sequences {
             let owner = sequence.account.owner;
             let mut rows = sequence.ready_rows(self.stages.len());
-            if let Some((limits, first)) = scoring_limits.as_mut().zip(sequence.first_scored_row())
-            {
-                rows = sequence.rows_to_score(rows, limits.of(owner));
+            if let Some(first) = sequence.first_scored_row() {
                 let unscored = first.saturating_sub(sequence.sent_rows);
-                limits.subtract(owner, rows.saturating_sub(unscored));
+                if sequence.has_growing_lists {
+                    rows = sequence.rows_to_score(rows, growing_limit);
+                }
+                if let Some(limits) = &mut scoring_limits {
+                    rows = sequence.rows_to_score(rows, limits.of(owner));
+                    limits.subtract(owner, rows.saturating_sub(unscored));
+                }
+                if sequence.has_growing_lists {
+                    growing_limit -= rows.saturating_sub(unscored);
+                }
             }
             if rows > 0 && queued.of(owner) < queue_limits.of(owner).max(1) {
                 ready.push((number, sequence, rows));

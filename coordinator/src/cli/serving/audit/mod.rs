@@ -372,9 +372,13 @@ fn build_report(
     let mut assessment = assessor.assess(&report, &checked);
     warn_of_remote_rerun(&mut assessment, &on_cluster);
     warn_of_remote_names(&mut assessment, home, models, &args.model);
-    let verdict = Verdict::new(&report, &assessment, &args.out.join(REPORT_FILE))
+    let mut verdict = Verdict::new(&report, &assessment, &args.out.join(REPORT_FILE))
         .extending(&args.history.since)
         .with_checks(&report);
+    // Without the clients' files, the report is only the operator's, and `audit check` judges it.
+    if !args.history.receipts.is_empty() || !args.seeds.requests.is_empty() {
+        verdict.apply(args.seeds.policy(&args.warnings), &assessment.warnings);
+    }
     if !recipients.is_empty() {
         encrypt_report(&mut report, recipients, proof_dir, &args.out)?;
     } else if protection.is_private {

@@ -3,10 +3,12 @@
 
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::output::Out;
+use crate::cli::proving::strict;
 use crate::cli::serving::stores::Uploaded;
 use obelysk_endpoint::audit::{
     Assessment, GapSummary, Report, Scope, SeedStatus, detectable_fraction,
 };
+use obelysk_sdk::{WarningPolicy, Warnings};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -47,6 +49,9 @@ pub struct Verdict {
     gaps: Option<GapSummary>,
     /// The answers that failed the audit.
     wrong: Vec<FailedAnswer>,
+    /// The reason why the warnings fail an audit whose answers all pass.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
     #[serde(default)]
     warnings: Vec<String>,
     /// The code of each warning. A verdict that an earlier release stored has none.
@@ -110,6 +115,7 @@ impl Verdict {
                 .count(),
             gaps: assessment.gaps,
             wrong: failures.collect(),
+            reason: None,
             warnings: assessment.warnings.to_vec(),
             warning_codes: assessment
                 .warnings
@@ -126,6 +132,16 @@ impl Verdict {
             failed_checks: BTreeMap::new(),
             stored: None,
             uploaded: None,
+        }
+    }
+
+    /// Fails the audit on the warnings that this policy does not allow.
+    pub fn apply(&mut self, policy: WarningPolicy, warnings: &Warnings) {
+        if self.holds
+            && let Err(refused) = strict::check(policy, warnings)
+        {
+            self.holds = false;
+            self.reason = Some(refused.to_string());
         }
     }
 
@@ -259,9 +275,12 @@ impl Verdict {
         if self.holds {
             return Ok(());
         }
-        let error = match self.wrong.len() {
-            0 => anyhow::anyhow!("each answer is within the tolerance, but their mean gap is not"),
-            failed => anyhow::anyhow!("{failed} of {} answers failed", self.sampled),
+        let error = match (&self.reason, self.wrong.len()) {
+            (Some(reason), _) => anyhow::anyhow!("{reason}"),
+            (_, 0) => {
+                anyhow::anyhow!("each answer is within the tolerance, but their mean gap is not")
+            }
+            (_, failed) => anyhow::anyhow!("{failed} of {} answers failed", self.sampled),
         };
         Err(Failure {
             code: Code::Rejected,

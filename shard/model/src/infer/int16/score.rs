@@ -209,14 +209,6 @@ impl GivenCompletion {
         }
     }
 
-    fn check_candidate_count(&self, lists: &SequenceLists) -> Result<(), ListsError> {
-        let limit = lists::max_candidates(!self.masks.is_empty());
-        match lists.candidate_count() > limit {
-            true => Err(ListsError::TooManyCandidates(limit)),
-            false => Ok(()),
-        }
-    }
-
     fn input(&self) -> PublicInput {
         PublicInput {
             ids: self.ids(),
@@ -252,7 +244,7 @@ impl Measured {
             lists.masks.clone_from(&given.masks);
         }
         given.check(descriptor)?;
-        given.check_candidate_count(&lists)?;
+        check_candidate_count(&lists, !given.masks.is_empty())?;
         let (model, _) = lists::check_descriptor(descriptor)?;
         let mut input = given.input();
         input.output = lists::encode(std::slice::from_ref(&lists));
@@ -262,6 +254,14 @@ impl Measured {
             .pop()
             .unwrap_or_default();
         Ok(Self { lists, score })
+    }
+}
+
+fn check_candidate_count(lists: &SequenceLists, is_masked: bool) -> Result<(), ListsError> {
+    let limit = lists::max_candidates(is_masked);
+    match lists.candidate_count() > limit {
+        true => Err(ListsError::TooManyCandidates(limit)),
+        false => Ok(()),
     }
 }
 
@@ -341,7 +341,8 @@ pub(super) fn list_tokens(
                 bounded.candidates.push(row.candidates);
             }
         }
-        given.check_candidate_count(&lists)?;
+        // This only bounds the memory. A node has a part of an answer, whose own limit it cannot apply.
+        check_candidate_count(&lists, false)?;
         progress();
     }
     Ok(lists)
