@@ -1,5 +1,7 @@
 //! Tests that a key's bill is the sum of its responses' `usage`, and that a burst stays within its quota.
 
+use crate::agents::{ask, scripted_home};
+use crate::gpu_serving::ask_proxy;
 use crate::endpoint::{HttpResponse, Server};
 use crate::engine_server::Dialect;
 use crate::faults::wait_until;
@@ -151,4 +153,36 @@ fn stored_bills_of_format_1_are_read() {
     copy_private_folder(&golden_path("bill-1/serve"), &home.path("home/serve"));
     home.run(&["log", "check"]).expect(0);
     assert_eq!(bill(&home), [4, 5, 8]);
+}
+
+#[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+fn a_turn_whose_server_restarts_before_its_proof_is_verified_and_billed_once() {
+    let home = scripted_home();
+    let key = home.run(&["key", "create", "buyer"]).expect(0).stdout;
+    let start = |line: String| {
+        let mut command = home.command(&Vec::from_iter(line.split(' ')));
+        Server::spawn(command.env("OBELYSK_API_KEY", key.trim()))
+    };
+    let serve = |address: &str| {
+        start(format!("serve --json --model tiny --public-model tiny --listen {address}"))
+    };
+    let server = serve("127.0.0.1:0");
+    let address = server.address.clone();
+    let proxy = start(format!("proxy http://{address}/v1 --json --model tiny --listen 127.0.0.1:0"));
+    let response = std::thread::scope(|scope| {
+        let turn = scope.spawn(|| ask_proxy(&proxy, &ask("G", json!({}))));
+        // The server starts its provers only once the proxy has the answer and demands its proof.
+        let tasks = format!("/proc/{}/task", server.process.id());
+        wait_until("the server proves", || {
+            let mut threads = std::fs::read_dir(&tasks).unwrap().flatten();
+            threads.any(|it| std::fs::read(it.path().join("children")).is_ok_and(|it| !it.is_empty()))
+        });
+        drop(server);
+        std::thread::sleep(std::time::Duration::from_secs(2));
+        let _server = serve(&address);
+        turn.join().unwrap()
+    });
+    assert_eq!(response["obelysk"]["verified"], true, "{response}");
+    assert_eq!(bill(&home)[0], 1);
 }

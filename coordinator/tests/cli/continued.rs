@@ -93,6 +93,10 @@ fn steps_and_branches_verify_from_earlier_proofs_or_from_a_checkpoint() {
     let b_id = b["checkpoint"].as_str().unwrap();
     let accepted = follow_advice(&home, &branch).expect(0);
     assert_says(&accepted, &format!("rests on         checkpoint {b_id}"));
+    let pinned = "verify c.obk --checkpoint b.obc --checkpoint-id";
+    run(&home, &format!("{pinned} {b_id}")).expect(0);
+    let other = run(&home, &format!("{pinned} {}", "0".repeat(64)));
+    assert_says(&other.expect(2), "no --checkpoint-id names");
     // A proof and its checkpoint are the same parent.
     run(
         &home,

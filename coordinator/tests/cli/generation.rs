@@ -16,6 +16,7 @@ mod prefix_cache;
 mod products;
 mod rented;
 mod replicas;
+mod top_p;
 pub mod weight_sources;
 
 use crate::endpoint::{Server, chat_request};

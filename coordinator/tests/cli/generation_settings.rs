@@ -110,6 +110,9 @@ fn an_end_token_and_a_template_that_only_other_files_have_are_obeyed() {
     let home = checkpoint();
     set_settings(&home, &json!({ "eos_token_id": 4 }));
     move_template(&home);
+    // Neither a stray file nor an earlier release's record selects that release's reading.
+    std::fs::create_dir_all(home.path("home/lost+found")).unwrap();
+    home.write("home/defaults.json", br#"{"format":1,"release":"0.2.0"}"#);
     register(&home, "new", &[]).expect(0);
     register_misread(&home);
     register(&home, "old", &[]).expect(0);
@@ -239,4 +242,15 @@ fn a_new_family_gets_fine_attention_and_calibrates_on_chats() {
     let manifest = home.read("home/models/default/manifest.json");
     let manifest: Value = serde_json::from_slice(&manifest).unwrap();
     assert_eq!(manifest["quantisation"]["calibration_chats"], 4);
+}
+
+#[test]
+#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+fn a_padded_proof_may_have_a_suppressed_token_anywhere_in_its_prompt() {
+    let home = checkpoint();
+    set_settings(&home, &json!({ "eos_token_id": tiny::EOS, "suppress_tokens": [70] }));
+    register(&home, "new", &[]).expect(0);
+    let prove = "prove --model new --ids 70,70,5,6,7,70 --max-tokens 2 --ignore-eos --padded --out p.obk";
+    run(&home, prove).expect(0);
+    run(&home, "verify p.obk --model new").expect(0);
 }

@@ -248,3 +248,72 @@ fn a_default_sampling_is_named_and_warned_of_unless_it_is_expected() {
     hidden["response"]["obelysk"]["default_sampling"] = json!(null);
     assert_fails(verify_saved(&home, &hidden), "temperature");
 }
+
+#[test]
+fn min_p_and_top_p_beside_a_large_top_k_narrow_the_answers() {
+    let home = scripted_home();
+    let server = Server::start(&home, &["--prove", "none"]);
+    let count_answers = |limits: Value| {
+        let fields = json!({ "temperature": 2, "seed": 1, "n": 12, "max_tokens": 8 });
+        let response = server.post(CHAT, &[], &ask("G", with(&fields, limits)));
+        let response = response.json();
+        let choices = response["choices"].as_array().unwrap().iter();
+        let texts = choices.map(|choice| choice["message"].to_string());
+        texts.collect::<std::collections::BTreeSet<_>>().len()
+    };
+    assert!(count_answers(json!({})) > 1);
+    assert_eq!(count_answers(json!({ "min_p": 0.99 })), 1);
+    assert_eq!(count_answers(json!({ "top_p": 0.01, "top_k": 200 })), 1);
+}
+
+#[test]
+fn an_audit_notices_that_a_large_top_k_was_dropped() {
+    let home = scripted_home();
+    let server = Server::start(&home, &["--prove", "none"]);
+    let served = ask("G", json!({ "temperature": 0.1, "seed": 3 }));
+    exchange(&server, CHAT, &served);
+    let sent = with(&served, json!({ "top_k": 200, "top_p": 0.9 }));
+    for (request, code) in [(served, 0), (sent, 1)] {
+        home.write("requests.json", request.to_string().as_bytes());
+        let line = "--evaluate --requests requests.json --allow unmatched_request";
+        let verdict = audit(&home, "home/serve", &Vec::from_iter(line.split(' '))).expect(code);
+        assert_eq!(verdict.stdout.contains("waived_parameter"), code == 1);
+    }
+}
+
+#[test]
+fn an_answer_that_the_server_cut_or_seeded_is_rejected_with_or_without_the_response() {
+    let home = scripted_home();
+    let server = Server::start(&home, &["--max-tokens", "4"]);
+    let verify = |request: &Value, flags: &str| {
+        home.write("request.json", request.to_string().as_bytes());
+        let line = format!("verify p.obk --model tiny --prompt-from request.json {flags}");
+        home.run(&Vec::from_iter(line.split(' ')))
+    };
+    let answer = |request: &Value| {
+        let response = exchange(&server, CHAT, request)["response"].take();
+        home.write("response.json", response.to_string().as_bytes());
+        fetch(&home, &server, &response);
+    };
+    let with_response = "--strict --response response.json";
+    let cut = ask("T", json!({ "max_tokens": 100 }));
+    answer(&cut);
+    assert_fails(verify(&cut, with_response), "--allow early_cutoff");
+    assert_fails(verify(&cut, "--strict"), "--allow early_cutoff");
+
+    let short = ask("T", json!({ "max_tokens": 2 }));
+    answer(&short);
+    verify(&short, "--strict").expect(0);
+    for (fields, reason) in [
+        (json!({ "max_tokens": 1 }), "--allow early_cutoff"),
+        (json!({ "temperature": 1 }), "the request's `temperature`"),
+        (json!({ "logit_bias": { "7": 1 } }), "the request's `logit_bias`"),
+        (json!({ "stop": "a" }), "only `--response`"),
+    ] {
+        assert_fails(verify(&with(&short, fields), "--strict"), reason);
+    }
+
+    let unseeded = with(&short, json!({ "temperature": 0.1 }));
+    answer(&unseeded);
+    assert_fails(verify(&unseeded, with_response), "--allow server_seed");
+}

@@ -135,7 +135,7 @@ fn top_k_and_top_p_are_obeyed_proved_and_audited() {
     audit_with(&request).expect(0);
     request["top_k"] = json!(4);
     audit_with(&request).expect(1);
-    request["top_k"] = json!(1000);
+    request["top_k"] = json!(40_000);
     request["prove"] = json!(false);
     assert_eq!(server.post(COMPLETIONS, &[], &request).status, 400);
 }

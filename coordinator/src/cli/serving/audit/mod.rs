@@ -261,6 +261,9 @@ fn inputs_digest(
     if let Some(tolerance) = args.tolerance {
         inputs.extend(format!("tolerance {tolerance}").as_bytes());
     }
+    for code in &args.warnings.allow {
+        inputs.extend(code.as_str().as_bytes());
+    }
     if let Some(encryption) = encryption {
         inputs.extend(encryption.fingerprint.as_bytes());
     }
