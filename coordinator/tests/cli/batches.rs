@@ -135,8 +135,16 @@ fn a_batch_is_refused_rather_than_read_in_another_way_than_it_was_meant() {
             "line 2: a request of a batch cannot have",
         ),
         (greedy, &["--temperature", "1"], "would override"),
-        (b"{\"prompt\":\"first\"}\n{\"prompt\":\"second\",}", &[], "line 2: not JSON"),
-        (br#"{"messages": [{"role": "user", "content": "Hi", "name": "Ann"}]}"#, &[], "`messages[0].name`"),
+        (
+            b"{\"prompt\":\"first\"}\n{\"prompt\":\"second\",}",
+            &[],
+            "line 2: not JSON",
+        ),
+        (
+            br#"{"messages": [{"role": "user", "content": "Hi", "name": "Ann"}]}"#,
+            &[],
+            "`messages[0].name`",
+        ),
     ] {
         let output = generate_batch(&model_home, &sandbox, file, flags).expect(2);
         assert!(output.stderr.contains(cause), "{cause}: {}", output.stderr);

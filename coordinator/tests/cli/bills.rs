@@ -1,10 +1,10 @@
 //! Tests that a key's bill is the sum of its responses' `usage`, and that a burst stays within its quota.
 
 use crate::agents::{ask, scripted_home};
-use crate::gpu_serving::ask_proxy;
 use crate::endpoint::{HttpResponse, Server};
 use crate::engine_server::Dialect;
 use crate::faults::wait_until;
+use crate::gpu_serving::ask_proxy;
 use crate::receipts::with;
 use crate::seeds::{copy_private_folder, golden_path};
 use crate::served_chains::COMPLETIONS;
@@ -165,18 +165,23 @@ fn a_turn_whose_server_restarts_before_its_proof_is_verified_and_billed_once() {
         Server::spawn(command.env("OBELYSK_API_KEY", key.trim()))
     };
     let serve = |address: &str| {
-        start(format!("serve --json --model tiny --public-model tiny --listen {address}"))
+        start(format!(
+            "serve --json --model tiny --public-model tiny --listen {address}"
+        ))
     };
     let server = serve("127.0.0.1:0");
     let address = server.address.clone();
-    let proxy = start(format!("proxy http://{address}/v1 --json --model tiny --listen 127.0.0.1:0"));
+    let proxy = start(format!(
+        "proxy http://{address}/v1 --json --model tiny --listen 127.0.0.1:0"
+    ));
     let response = std::thread::scope(|scope| {
         let turn = scope.spawn(|| ask_proxy(&proxy, &ask("G", json!({}))));
         // The server starts its provers only once the proxy has the answer and demands its proof.
         let tasks = format!("/proc/{}/task", server.process.id());
         wait_until("the server proves", || {
             let mut threads = std::fs::read_dir(&tasks).unwrap().flatten();
-            threads.any(|it| std::fs::read(it.path().join("children")).is_ok_and(|it| !it.is_empty()))
+            threads
+                .any(|it| std::fs::read(it.path().join("children")).is_ok_and(|it| !it.is_empty()))
         });
         drop(server);
         std::thread::sleep(std::time::Duration::from_secs(2));

@@ -322,11 +322,11 @@ fn ten_turns_are_proved_once_and_audited_one_by_one() {
 
 #[test]
 #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
-fn sampled_turns_share_the_proof_only_with_top_k_or_top_p() {
+fn sampled_turns_share_the_proof_only_with_a_small_top_k() {
     let home = decoder_home();
     let server = Server::start(&home, &PATIENT);
     let key = server.get("/v1/models/tiny", &[]).json()["obelysk"]["seed_key"].take();
-    let nonce = json!({ "temperature": 1, "top_p": 0.9, "seed_key": key, "seed_nonce": "0123456789abcdef" });
+    let nonce = json!({ "temperature": 1, "top_k": 64, "top_p": 0.9, "seed_key": key, "seed_nonce": "0123456789abcdef" });
     let turns = converse(
         &server,
         [

@@ -248,9 +248,13 @@ fn a_new_family_gets_fine_attention_and_calibrates_on_chats() {
 #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_padded_proof_may_have_a_suppressed_token_anywhere_in_its_prompt() {
     let home = checkpoint();
-    set_settings(&home, &json!({ "eos_token_id": tiny::EOS, "suppress_tokens": [70] }));
+    set_settings(
+        &home,
+        &json!({ "eos_token_id": tiny::EOS, "suppress_tokens": [70] }),
+    );
     register(&home, "new", &[]).expect(0);
-    let prove = "prove --model new --ids 70,70,5,6,7,70 --max-tokens 2 --ignore-eos --padded --out p.obk";
+    let prove =
+        "prove --model new --ids 70,70,5,6,7,70 --max-tokens 2 --ignore-eos --padded --out p.obk";
     run(&home, prove).expect(0);
     run(&home, "verify p.obk --model new").expect(0);
 }

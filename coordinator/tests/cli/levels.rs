@@ -307,7 +307,10 @@ fn an_answer_that_the_server_cut_or_seeded_is_rejected_with_or_without_the_respo
     for (fields, reason) in [
         (json!({ "max_tokens": 1 }), "--allow early_cutoff"),
         (json!({ "temperature": 1 }), "the request's `temperature`"),
-        (json!({ "logit_bias": { "7": 1 } }), "the request's `logit_bias`"),
+        (
+            json!({ "logit_bias": { "7": 1 } }),
+            "the request's `logit_bias`",
+        ),
         (json!({ "stop": "a" }), "only `--response`"),
     ] {
         assert_fails(verify(&with(&short, fields), "--strict"), reason);

@@ -17,7 +17,7 @@ fn flat_home() -> TestHome {
     let options = Options {
         vocab: 16_000,
         width: 32,
-        layers: 1,
+        layers: 4,
         heads: 2,
         kv_heads: 1,
         ffn: 32,
