@@ -55,6 +55,11 @@ pub struct CheckpointServer {
 impl CheckpointServer {
     /// Serves the files of a folder.
     pub fn start(folder: &Path) -> Self {
+        Self::start_at(folder, "127.0.0.1:0")
+    }
+
+    /// Like [`Self::start`], at this address.
+    pub fn start_at(folder: &Path, address: &str) -> Self {
         let file = |entry: std::fs::DirEntry| {
             (
                 entry.file_name().into_string().unwrap(),
@@ -73,7 +78,7 @@ impl CheckpointServer {
             ..Behaviour::default()
         };
         let behaviour = Arc::new(Mutex::new(behaviour));
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = TcpListener::bind(address).unwrap();
         let address = listener.local_addr().unwrap();
         let shared = behaviour.clone();
         std::thread::spawn(move || {

@@ -14,6 +14,7 @@ mod session;
 mod settings;
 mod stored;
 mod stored_groups;
+mod stored_work;
 mod version;
 
 use session::Surface;

@@ -387,7 +387,7 @@ fn plain_text_containing_the_word_prompt_is_not_a_table() {
 fn messages_are_read_as_serve_reads_them() {
     let parts = r#"[{"type": "text", "text": "Take 12"}, {"type": "text", "text": "34 is next"}]"#;
     let text = format!(
-        r#"{{"messages": [{{"role": "developer", "name": "a", "content": {parts}}}], "max_completion_tokens": 2}}"#
+        r#"{{"messages": [{{"role": "developer", "content": {parts}}}], "max_completion_tokens": 2}}"#
     );
     let input = RequestInput::Messages(vec![Message::new("system", "Take 12\n34 is next")]);
     assert_eq!(
