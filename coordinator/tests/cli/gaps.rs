@@ -333,7 +333,7 @@ fn the_library_proves_the_scores_that_it_measured() {
     let home = home_with(MODEL);
     let model = Model::open(home.path("model")).unwrap();
     let sampling = sampling(1.0, 7).unwrap();
-    let truncation = Truncation::new(None, Some(0.95)).unwrap();
+    let truncation = Truncation::new(Some(64), Some(0.95)).unwrap();
     let request = Request::new("Hi")
         .max_tokens(2)
         .sampled(sampling)

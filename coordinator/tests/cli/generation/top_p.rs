@@ -52,7 +52,11 @@ fn top_p_keeps_thousands_of_tokens_and_too_many_candidates_fail_the_answer() {
         assert_eq!(response["obelysk"]["top_k"], 32_768, "{response}");
         fetch(&home, &server, &response);
         let verdict = verify(&home, &request(json!({})), &response).expect(0);
-        assert!(!verdict.stdout.contains("waived"), "{}", verdict.stdout);
+        assert!(
+            !verdict.stdout.contains("waived_parameter"),
+            "{}",
+            verdict.stdout
+        );
         // These lists would not fit the header of a frame.
         let scored = json!({ "max_tokens": 60, "logprobs": 1, "prove": false });
         let scored = ask(scored).json();

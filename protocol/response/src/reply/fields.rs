@@ -91,11 +91,14 @@ impl Fields {
     pub(super) fn skip_unusable(mut self, obeyed: &[&str]) -> Self {
         let tools = self.get("tools").and_then(Value::as_array);
         let has_tools = tools.is_some_and(|tools| !tools.is_empty());
+        let is_chat = self.get("messages").is_some();
         self.values.retain(|name, value| {
             let is_ignored = match name.as_str() {
                 name if obeyed.contains(&name) => false,
                 // A client that offers tools depends on its choice among them.
                 "tool_choice" if has_tools => false,
+                // They are a reranker's input.
+                "documents" if !is_chat => false,
                 // With 0, llama.cpp only fills its cache, but every answer here has a token.
                 "n_predict" if value.as_f64() == Some(0.0) => true,
                 _ => Parameter::named(name).is_some_and(|parameter| parameter.is_skipped(value)),

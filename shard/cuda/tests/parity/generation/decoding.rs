@@ -17,7 +17,7 @@ use obelysk_model::infer::{BatchGenerator, InferError};
 use obelysk_model::source::Segment;
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::decoding::{Decoding, DecodingOption};
-use obelysk_protocol::circuit::lists::{MAX_TOP_K, SequenceLists, TokenMask};
+use obelysk_protocol::circuit::lists::{MAX_FULL_TOP_K, SequenceLists, TokenMask};
 use obelysk_protocol::circuit::{Sampling, segment_count};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -198,7 +198,7 @@ fn all_pairs_of_options_get_the_tokens_of_the_cpu_on_a_gpu_and_on_a_pair() {
 /// Returns an answer whose lists have the exact logits of as many tokens as possible.
 fn listed_answer(model: &IntegerModel) -> GivenCompletion {
     let decoding = Decoding::new(Some(SAMPLING))
-        .with_option(DecodingOption::TopK, MAX_TOP_K.into())
+        .with_option(DecodingOption::TopK, MAX_FULL_TOP_K.into())
         .and_then(|it| it.with_option(DecodingOption::PresencePenalty, 1.0));
     let requests = [Request {
         decoding: decoding.unwrap(),
@@ -252,7 +252,7 @@ fn logits_match_the_cpu_with_a_cap_and_with_public_and_hidden_biases() {
         let listed = expected.bounded.as_ref().unwrap().candidates[0].len();
         let descriptor = toy::int16_of(&model);
         let allowed = descriptor.vocab as usize - descriptor.suppressed_tokens().len();
-        assert_eq!(listed, allowed.min(MAX_TOP_K as usize));
+        assert_eq!(listed, allowed.min(MAX_FULL_TOP_K as usize));
         for generator in [whole_model(&one, &model), whole_in_slices(several, &model)] {
             let weights = CountedWeights::new(&model);
             let offload = Offload::required(generator);
