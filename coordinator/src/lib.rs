@@ -9,7 +9,6 @@
 //! submits them to a contract. Applications need only [`SdkExtension`].
 #![forbid(unsafe_code)]
 
-mod compat;
 pub mod local_cluster;
 #[cfg(feature = "starknet")]
 pub mod onchain;
@@ -47,9 +46,6 @@ pub mod line {
     pub use obelysk_coordinator_netem::{
         Faults, PacketStats, TcpRelay as TcpLine, UdpRelay as Line,
     };
-
-    #[doc(hidden)]
-    pub use crate::compat::line::*;
 }
 
 pub use blobs::{BlobError, Blobs};
@@ -62,6 +58,3 @@ pub use server::{
     Handle, JobHandle, JobResult, LocalConfig, Phase, Progress, Submitter, submit_remote,
     submit_remote_as,
 };
-
-#[doc(hidden)]
-pub use crate::compat::root::*;

@@ -13,9 +13,6 @@ use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_shard::registration::register;
 use std::path::{Path, PathBuf};
 
-#[doc(hidden)]
-pub use crate::compat::calibration::*;
-
 /// One layer, wide enough that the layer, and not its lookup tables, dominates the work.
 /// `tile_logs` and `row_log` are log2 of a tile's two sides and of a committed row's length.
 const SHAPE: Shape = Shape {

@@ -12,9 +12,6 @@ use crate::error::NodeError;
 use crate::preempt::Cloud;
 use crate::resources::UNLIMITED;
 
-#[doc(hidden)]
-pub use crate::compat::config::NodeConfig;
-
 /// The device that stands for the machine's usable GPUs, or its CPU if there are none.
 #[doc(hidden)]
 pub const AUTO_DEVICE: &str = "auto";
@@ -22,7 +19,6 @@ pub const AUTO_DEVICE: &str = "auto";
 /// Settings of a node process.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct NodeSettings {
     /// Human-readable name of the node, up to 63 bytes.
     #[serde(default = "default_name")]
@@ -430,8 +426,6 @@ mod tests {
             let error = read(text).expect_err("invalid").to_string();
             assert!(error.contains("line 1") && error.contains(text), "{error}");
         }
-        // The released type has no such field, and must not drop it silently.
-        assert!(toml::from_str::<NodeConfig>("split = 4").is_err());
     }
 
     #[test]

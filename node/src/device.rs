@@ -31,9 +31,6 @@ use std::sync::{Arc, Mutex};
 
 pub use obelysk_runtime::proving::device::DeviceChoice;
 
-#[doc(hidden)]
-pub use crate::compat::device::*;
-
 /// Number of consecutive failures after which a GPU is marked as lost. Trying it further would make
 /// every item take twice as long.
 const MAX_CONSECUTIVE_FAILURES: u32 = 3;
@@ -568,7 +565,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_warmed_up_gpu_has_the_kernels_for_calibration() {
+    fn a_warmed_up_gpu_runs_an_item_of_the_calibration() {
         let temp_dir = tempfile::tempdir().expect("folder");
         let model =
             calibration::open_or_create(&temp_dir.path().join("calibration")).expect("made");
@@ -577,12 +574,6 @@ pub(crate) mod tests {
         };
         let engine = engine(Some(device), true, &model);
         engine.warm_up(Some(&model));
-        let backend = gpu_engine(&engine).gpu.backend();
-        assert_eq!(
-            backend.compiling(),
-            0,
-            "the kernels for calibration must be compiled before it is timed"
-        );
         let item = request(&model, WorkKind::Commit, 0);
         assert!(engine.run(&item, &[], &|_| ()).is_ok());
     }

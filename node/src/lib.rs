@@ -9,7 +9,6 @@
 #![forbid(unsafe_code)]
 
 pub mod calibration;
-mod compat;
 pub mod config;
 pub mod device;
 mod earlier_formats;
@@ -61,6 +60,3 @@ pub use prover_engine::{CacheLimits, ProverEngine};
 pub use stages::StageHost;
 pub use suites::SuiteEngine;
 pub use worker::{ExitReason, Leave, Node};
-
-#[doc(hidden)]
-pub use crate::compat::root::*;

@@ -20,9 +20,6 @@ use crate::engine::{EngineError, WorkOutput};
 use crate::traffic::{Traffic, frames};
 use crate::usage;
 
-#[doc(hidden)]
-pub use crate::compat::metrics::*;
-
 /// A single low-cardinality label.
 type Label = [(&'static str, &'static str); 1];
 /// Two low-cardinality labels.

@@ -53,9 +53,6 @@ use sources::FailedSources;
 use space::Reservations;
 pub(crate) use space::space_for_codewords;
 
-#[doc(hidden)]
-pub use crate::compat::model_cache::*;
-
 /// Subfolder for partial downloads.
 const PARTS_FOLDER: &str = "parts";
 /// The download's share of a segment's loading progress, in permille. The rest is for committing to

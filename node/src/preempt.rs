@@ -12,26 +12,12 @@ use crate::config::NodeSettings;
 pub(crate) use cloud::Cloud;
 use cloud::MetadataService;
 
-#[doc(hidden)]
-pub use crate::compat::preempt::*;
-
 /// Pause between two runs of the hook. The shortest preemption notice of the large cloud providers
 /// is 30 s.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Time limit for one run of the hook. After that, its process is killed and the run counts as no
 /// notice.
 pub const HOOK_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// Completes when `hook`, run by the shell, exits with 0. A hook that fails, hangs or cannot be
-/// started is not a notice, and is run again later.
-pub async fn wait_for_notice(hook: &str) {
-    let mut notices = Notices {
-        hook: hook.to_owned(),
-        service: None,
-        has_warned: false,
-    };
-    notices.wait().await;
-}
 
 /// The places in which a node looks for a notice.
 pub(crate) struct Notices {

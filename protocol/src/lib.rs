@@ -10,7 +10,6 @@
 #[cfg(feature = "chain")]
 pub mod chain;
 pub mod circuit;
-mod compat;
 pub mod field;
 pub mod masks;
 pub mod transcript;

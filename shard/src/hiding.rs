@@ -66,9 +66,6 @@ use obelysk_protocol::verifier::seed::input_digest;
 use obelysk_protocol::verifier::segment::ClaimsProof;
 use std::path::Path;
 
-#[doc(hidden)]
-pub use crate::compat::hiding::*;
-
 /// A prover for one model with hidden weights: the backend, the model, and the secret from which
 /// the tails and salts of its weight commitments are derived.
 pub struct HidingProver<'a, B: Backend, K: Secret = Key> {

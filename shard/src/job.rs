@@ -93,9 +93,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use values::SegmentWitness;
 
-#[doc(hidden)]
-pub use crate::compat::job::*;
-
 /// All kernels a prover needs.
 pub trait Backend: LayerKernels + ProofKernels<Weights = <Self as CommitKernels>::Int8> {}
 impl<T: LayerKernels + ProofKernels<Weights = <T as CommitKernels>::Int8>> Backend for T {}

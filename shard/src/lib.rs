@@ -20,7 +20,6 @@
 
 pub mod ceilings;
 pub mod codeword_cache;
-mod compat;
 #[doc(hidden)]
 pub mod continued;
 mod earlier_formats;

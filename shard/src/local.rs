@@ -23,9 +23,6 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-#[doc(hidden)]
-pub use crate::compat::local::*;
-
 /// A progress callback. It receives the phase name, the number of completed segments and the total
 /// number of segments.
 pub type Progress<'a> = dyn Fn(&'static str, usize, usize) + Sync + 'a;

@@ -40,9 +40,6 @@ use obelysk_protocol::verifier::opening::OpeningParams;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use std::path::{Path, PathBuf};
 
-#[doc(hidden)]
-pub use crate::compat::registration::*;
-
 /// The reason why a model cannot be registered or loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum RegisterError {

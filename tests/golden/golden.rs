@@ -5,7 +5,7 @@
 
 use crate::nodes::{coordinator_with, node, token};
 use crate::toy::TestHome;
-use obelysk_coordinator::{CoordinatorError, Facts};
+use obelysk_coordinator::{CoordinatorError, CoordinatorState};
 use obelysk_model::tiny::{self, Family, MIN_VOCAB, Options, Rope};
 use obelysk_model::toy::{self, DecoderToy};
 use obelysk_model::weights::IntegerModel;
@@ -345,7 +345,7 @@ fn a_coordinator_keeps_its_proofs_and_rejects_changed_bytes() {
             .expect("the job's proof equals a locally generated proof");
         let folder = sandbox.path("home/coordinator");
         let load_proof = async || -> Result<_, CoordinatorError> {
-            let blobs = Facts::open(&folder)?.blobs.expect("a store");
+            let blobs = CoordinatorState::open(&folder)?.blobs.expect("a store");
             Ok(blobs.get(BlobRef::of(&proof)).await?)
         };
         assert!(*runtime.block_on(load_proof()).expect("the proof") == proof);
@@ -484,7 +484,7 @@ fn write_sources(sandbox: &TestHome) {
     .save(&sandbox.path("contract"), None)
     .expect("saved");
     let rope = Rope::Plain;
-    let small = Options::of(Family::Llama);
+    let small = Options::for_family(Family::Llama);
     let small = Options {
         vocab: MIN_VOCAB,
         width: 32,
@@ -511,7 +511,7 @@ fn write_sources(sandbox: &TestHome) {
         vocab: MIN_VOCAB,
         layers: 1,
         positions: 128,
-        ..Options::of(Family::Gpt2)
+        ..Options::for_family(Family::Gpt2)
     };
     tiny::write(Family::Gpt2, &sandbox.path("biased"), 1, &biased).expect("written");
     for (name, log) in [

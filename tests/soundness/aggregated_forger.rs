@@ -187,7 +187,7 @@ pub fn prove(forger: &Forger, cheat: &dyn Cheat) -> Proof {
     }
     let mut main_state = main_transcript::<Blake2s>(registered, &statement);
     absorb_roots(&mut main_state, &roots);
-    let seed_nonce = Honest.grind(&mut main_state, registered.security.seed_bits().into());
+    let seed_nonce = Honest.grind(&mut main_state, registered.params().g_seed.into());
     let seed = Seed(main_state.digest());
     let point = |l| boundary_point::<Blake2s>(&seed, &statement, registered, l);
     let boundaries: Vec<QM31> = (0..statement.circuits.len() - 1)

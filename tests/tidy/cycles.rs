@@ -1,8 +1,7 @@
 //! Limits the import cycles between the files of the cluster's crates.
 //!
 //! A path imports the file of the last module that it names. A path through a re-export thus
-//! imports the re-exporting file, and with it all that this file names. Test code is ignored, and
-//! so is `compat`, whose old names must be exported from their old modules.
+//! imports the re-exporting file, and with it all that this file names. Test code is ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +44,6 @@ fn import_graph(sources: &BTreeMap<String, String>) -> Graph {
                 "self" => module,
                 "crate" => segment.to_owned(),
                 "super" => module.rsplit_once("::")?.0.to_owned(),
-                "compat" => return None,
                 _ if sources.contains_key(&child) => child,
                 _ => break,
             };
@@ -134,7 +132,6 @@ fn scheduler_modules_have_no_import_cycle() {
     let mut graph = top_level(&crate_graph("coordinator/core/src"));
     assert!(graph["crate::state"].contains("crate::job"));
     // Modules must name the module that defines an item, so any import of the root is a cycle.
-    graph.remove("crate::compat");
     graph.insert("crate".to_owned(), graph.keys().cloned().collect());
     assert_no_violations("modules that import each other", &cycles_above(&graph, 1));
 }

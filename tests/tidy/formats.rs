@@ -18,7 +18,7 @@ const FORMAT_WORDS: [&str; 9] = [
     "opens_each",
 ];
 /// Modules with these names may use them freely.
-const EXEMPT_MODULES: [&str; 4] = ["earlier_formats", "adapters", "compat", "examples"];
+const EXEMPT_MODULES: [&str; 3] = ["earlier_formats", "adapters", "examples"];
 /// Each other file that names a format, with the number of such lines.
 const DISPATCH_POINTS: &[(&str, usize)] = &[
     // These choose between layer groups and an earlier format for a proof or a job.

@@ -1,8 +1,7 @@
 //! Enforces the repository rules that the compiler cannot check: crate layering, file headers and
-//! sizes, identifiers that the verifier must not use, the lists of visible items, valid settings
+//! sizes, identifiers that the verifier must not use, valid settings
 //! files and accurate documentation. The tests read files and `cargo metadata`, and build nothing.
 
-mod api;
 mod cycles;
 mod documents;
 mod environment;

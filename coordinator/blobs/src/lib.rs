@@ -16,7 +16,6 @@ mod bucket;
 mod bucket_config;
 mod cache;
 mod collect;
-mod compat;
 mod damage;
 mod error;
 mod file_bucket;
@@ -53,9 +52,6 @@ use objects::{Fault, ObjectBackend};
 pub use replication::{Lookup, PeerFuture, PeerStores};
 pub use serve::StoredBlobSource;
 use size::StoreSize;
-
-#[doc(hidden)]
-pub use crate::compat::root::*;
 
 /// Size of one read from a large blob. It spans several chunks to amortise the object store's
 /// latency.

@@ -11,7 +11,6 @@
 // A lock taken in the head of a `match` or `for` is held through its body, and could block the log.
 #![deny(clippy::significant_drop_in_scrutinee)]
 
-mod compat;
 mod memory;
 mod solo;
 #[doc(hidden)]
@@ -25,9 +24,6 @@ use tokio::sync::watch;
 
 pub use memory::MemoryLog;
 pub use solo::{Solo, SoloError};
-
-#[doc(hidden)]
-pub use crate::compat::root::*;
 
 /// The newest format of the log's entries and snapshots that this release reads. Releases up to
 /// 0.2.0 read format 1, and format 2 adds the ledger's records. A member stops at an entry of a

@@ -37,7 +37,6 @@ mod audit;
 #[doc(hidden)]
 pub mod autoscale;
 mod choose;
-mod compat;
 pub mod demand;
 mod departures;
 mod earlier_formats;
@@ -103,6 +102,3 @@ pub use shares::MAX_BACKLOG_S;
 pub use state::State;
 pub use ticket_table::MAX_TICKETS;
 pub use types::{JobId, Needs, NodeId, Policy, Work};
-
-#[doc(hidden)]
-pub use crate::compat::root::*;

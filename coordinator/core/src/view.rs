@@ -10,9 +10,6 @@ use crate::member_table::ConnectionState;
 use crate::state::State;
 use crate::types::{JobId, NodeId, Work};
 
-#[doc(hidden)]
-pub use crate::compat::view::*;
-
 /// A snapshot of the whole cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct View {

@@ -12,7 +12,6 @@ mod answers;
 pub mod audit;
 pub mod checkpoint;
 mod cluster;
-mod compat;
 mod config;
 pub mod dashboard;
 mod engine;
@@ -70,6 +69,3 @@ pub use service::ProofBudget;
 pub use settings::{EndpointSettings, SamplingSetting};
 pub use token_limit::EARLIER_DEFAULT_TOKENS;
 pub use tree::Tree;
-
-#[doc(hidden)]
-pub use crate::compat::root::*;

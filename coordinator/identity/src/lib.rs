@@ -11,7 +11,6 @@
 
 mod admissions;
 mod authority;
-mod compat;
 mod ledger;
 mod registry;
 mod storage;
@@ -26,9 +25,6 @@ pub use registry::{
     AdmissionError, ClientRecord, MAX_SKEW_S, Member, Registry, TokenRecord, UNLIMITED_USES,
 };
 pub use storage::{FileStorage, MemoryStorage, Storage, StorageError};
-
-#[doc(hidden)]
-pub use crate::compat::root::*;
 
 #[cfg(test)]
 mod tests;

@@ -26,9 +26,6 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use zeroize::Zeroizing;
 
-#[doc(hidden)]
-pub use crate::compat::command::*;
-
 /// Environment variable with the pool's address.
 pub const POOL: &str = "OBELYSK_POOL";
 

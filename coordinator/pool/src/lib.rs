@@ -11,7 +11,6 @@ mod address;
 mod amount;
 mod batch;
 pub mod command;
-mod compat;
 mod contract;
 mod error;
 mod event;

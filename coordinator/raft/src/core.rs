@@ -24,9 +24,6 @@ use super::validation::{InvalidMessage, LocalState};
 use super::wire::{FormError, decode_change, decode_state, encode_state};
 use obelysk_coordinator_consensus::{MAX_ENTRY_BYTES, Machine, ProposeError, Role};
 
-#[doc(hidden)]
-pub use crate::compat::core::*;
-
 /// Maximum bytes of entries in one message, so that a message fits in one frame and several can be
 /// in flight.
 const MAX_APPEND_BYTES: u64 = 512 << 10;

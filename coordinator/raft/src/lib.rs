@@ -10,7 +10,6 @@
 // A lock taken in the head of a `match` or `for` is held through its body, and could block the log.
 #![deny(clippy::significant_drop_in_scrutinee)]
 
-mod compat;
 pub mod core;
 mod driver;
 pub mod log;
@@ -53,9 +52,6 @@ pub use transport::PeerServices;
 pub use transport::{Dialler, PeerIdentity, PeerRequestHandler};
 pub use validation::InvalidMessage;
 use wire::FormError;
-
-#[doc(hidden)]
-pub use crate::compat::root::*;
 
 // A new log format needs a new ALPN name.
 const _: () = assert!(ANNOUNCED_LOG_FORMAT == LOG_FORMAT);

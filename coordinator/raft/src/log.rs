@@ -9,9 +9,6 @@ use std::collections::VecDeque;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
-#[doc(hidden)]
-pub use crate::compat::log::*;
-
 /// The data that one step of a member must persist atomically before the step's messages may be
 /// sent.
 #[derive(Debug, Clone, Default, PartialEq)]

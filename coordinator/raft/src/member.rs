@@ -3,9 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-#[doc(hidden)]
-pub use crate::compat::member::*;
-
 /// Maximum number of coordinators in a cluster. More than seven make consensus slower, not safer.
 pub const MAX_MEMBERS: usize = 7;
 /// Maximum number of removed members that a cluster remembers: one a week for twenty years.

@@ -37,9 +37,6 @@ use super::member::{MAX_MEMBERS, Member, Members, id_of};
 use super::peers::PeerTable;
 use super::wire::{MAX_MESSAGE_BYTES, decode_message, encode_message};
 
-#[doc(hidden)]
-pub use crate::compat::transport::*;
-
 /// Capacity of the send queue for one member: twice the number of messages that a leader has in
 /// flight to it.
 const MAX_QUEUED: usize = 128;

@@ -32,7 +32,6 @@ mod client;
 mod client_jobs;
 mod clock;
 mod commands;
-mod compat;
 mod config;
 mod connection_limits;
 mod delivery;
@@ -108,6 +107,3 @@ pub use store::StoreError;
 pub use submit::{Submitter, submit_remote, submit_remote_as};
 #[doc(hidden)]
 pub use tasks::state::Registrar;
-
-#[doc(hidden)]
-pub use crate::compat::root::*;

@@ -10,9 +10,6 @@ use serde_json::Value;
 use starknet_rust_core::types::{Event, Felt};
 use starknet_rust_core::utils::get_selector_from_name;
 
-#[doc(hidden)]
-pub use crate::compat::abi::*;
-
 /// Maximum number of entry point names listed in an error.
 const MAX_LISTED_ENTRY_POINTS: usize = 24;
 

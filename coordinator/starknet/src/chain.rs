@@ -14,9 +14,6 @@ use starknet_rust_core::types::{
 };
 use starknet_rust_providers::Provider as _;
 
-#[doc(hidden)]
-pub use crate::compat::chain::*;
-
 /// Address of the STRK token, in which fees are paid. It is the same on every network.
 pub const STRK: Felt =
     Felt::from_hex_unchecked("0x4718f5a0fc34cc1af16a1cdee98ffb20c31f5cd61d6ab07201858f4287c938d");

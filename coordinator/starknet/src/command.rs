@@ -50,8 +50,6 @@ pub use verdict::VerdictArgs;
 
 #[doc(hidden)]
 pub use crate::arguments::parse_arguments;
-#[doc(hidden)]
-pub use crate::compat::command::*;
 
 /// Environment variable with the URL of the RPC node.
 pub const RPC: &str = "OBELYSK_RPC";

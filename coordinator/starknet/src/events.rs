@@ -13,9 +13,6 @@ use starknet_rust_core::types::BlockId;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-#[doc(hidden)]
-pub use crate::compat::events::*;
-
 /// Number of events requested per page: the maximum that common nodes return.
 const PAGE_SIZE: usize = 1_000;
 /// The error code of a node that does not return pages of the requested size.

@@ -7,9 +7,6 @@
 use serde::{Deserialize, Serialize};
 use starknet_rust_core::types::FeeEstimate;
 
-#[doc(hidden)]
-pub use crate::compat::fee::*;
-
 /// Fri in one STRK.
 pub const FRI_PER_STRK: u128 = 1_000_000_000_000_000_000;
 /// The network's L2 gas limit per transaction. Declarations, which pay for every felt of their

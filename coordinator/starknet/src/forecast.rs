@@ -21,9 +21,6 @@ use obelysk_protocol::verifier::opening::OpeningParams;
 use obelysk_protocol::verifier::registered::Registered;
 use serde::Serialize;
 
-#[doc(hidden)]
-pub use crate::compat::forecast::*;
-
 /// log2 of the inverse code rate that encoders and int8 decoders use for on-chain verification. It
 /// minimises the number of queries, which drives the cost of calldata and gas.
 pub const CHAIN_RATE: u8 = 4;

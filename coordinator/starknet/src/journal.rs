@@ -18,9 +18,6 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{BufRead as _, BufReader, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 
-#[doc(hidden)]
-pub use crate::compat::journal::*;
-
 /// Version of the journal format.
 const VERSION: u32 = 1;
 /// Maximum size of a journal. A session has a few hundred lines, including events.

@@ -17,7 +17,6 @@ mod arguments;
 pub mod chain;
 pub mod class;
 pub mod command;
-mod compat;
 mod confirmation;
 pub mod declare;
 pub mod deploy;
@@ -50,6 +49,3 @@ pub use account::Account;
 pub use chain::Chain;
 pub use error::ChainError;
 pub use starknet_rust_core::types::Felt;
-
-#[doc(hidden)]
-pub use crate::compat::root::*;

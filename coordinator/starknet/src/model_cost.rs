@@ -126,12 +126,6 @@ impl JobCost {
             .then(|| format!("a proof needs more than {MAX_STEPS} transactions: {SHORTEN}"))
     }
 
-    /// Returns the fee in fri at a network's lowest gas price, if it has one.
-    #[must_use]
-    pub fn lowest_fee(&self, network: &Network) -> Option<u128> {
-        network.public_name().map(|_| self.lowest_public_fee())
-    }
-
     /// Returns the spending limit in fri that a submission needs at a network's lowest gas price, if it has
     /// one. A limit must cover the margins and the tip too.
     ///

@@ -19,9 +19,6 @@ use starknet_rust_core::types::BlockId;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-#[doc(hidden)]
-pub use crate::compat::origin::*;
-
 /// Verifier classes of earlier releases, whose deployed contracts are still trusted.
 const EARLIER_VERIFIERS: [Felt; 3] = [
     PREVIOUS_VERIFIER,

@@ -16,9 +16,6 @@ use starknet_rust_core::utils::{
 };
 use starknet_rust_crypto::poseidon_hash_many;
 
-#[doc(hidden)]
-pub use crate::compat::outside_execution::*;
-
 // The SNIP-12 type definitions, domain name and message prefix that the account contract hashes.
 const DOMAIN_TYPE: &str = r#""StarknetDomain"("name":"shortstring","version":"shortstring","chainId":"shortstring","revision":"shortstring")"#;
 const OUTSIDE_TYPE: &str = r#""OutsideExecution"("Caller":"ContractAddress","Nonce":"felt","Execute After":"u128","Execute Before":"u128","Calls":"Call*")"#;

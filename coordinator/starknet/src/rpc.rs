@@ -12,9 +12,6 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-#[doc(hidden)]
-pub use crate::compat::rpc::*;
-
 /// Maximum size of a response. A class is at most 4 MB, but several times that as JSON.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Timeout of one request. It is long because a fee estimate executes whole transactions.

@@ -29,9 +29,6 @@ use starknet_rust_core::types::Felt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-#[doc(hidden)]
-pub use crate::compat::session::*;
-
 /// Maximum number of transactions in a session: far more than any proof needs, and far fewer than a
 /// journal can store.
 pub const MAX_STEPS: usize = 1_024;

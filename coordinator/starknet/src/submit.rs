@@ -31,9 +31,6 @@ use obelysk_protocol::verifier::registered::Registered;
 use starknet_rust_core::types::Felt;
 use starknet_rust_core::utils::get_selector_from_name;
 
-#[doc(hidden)]
-pub use crate::compat::submit::*;
-
 /// Name of the event that the contract emits when it accepts a proof.
 pub const EVENT: &str = "Verified";
 

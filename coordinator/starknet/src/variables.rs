@@ -11,9 +11,6 @@ use std::collections::BTreeMap;
 use std::sync::{PoisonError, RwLock};
 use zeroize::Zeroizing;
 
-#[doc(hidden)]
-pub use crate::compat::variables::*;
-
 /// Environment variable with the password of a pool wallet.
 pub const WALLET_PASSWORD: &str = "OBELYSK_WALLET_PASSWORD";
 

@@ -258,7 +258,11 @@ fn hidden_weights_with_long_rows_are_stretched_to_reach_110_bits() {
             model.row_log = row_log;
         }
         let model = registration(&descriptor, Security::Bits110, 3);
-        assert_eq!(model.security.is_stretched(), is_stretched, "{row_log}");
+        assert_eq!(
+            model.security.unpack().is_stretched,
+            is_stretched,
+            "{row_log}"
+        );
         assert!(verifier_bits(&model, Mode::Forked, &circuits) >= 110.0);
     }
 }
@@ -297,7 +301,7 @@ fn table_cells(model: &Registered, circuits: &[Circuit]) -> Vec<String> {
         .to_string();
     // The two highest bits are flags.
     let mut s = usize::from(security.g_seed % 64);
-    if security.is_stretched() {
+    if security.unpack().is_stretched {
         v = 1;
         d = "1/17".to_owned();
         s += tree_log;
@@ -362,7 +366,11 @@ fn worked_table_follows_from_the_formula() {
                 |security| {
                     security.queries = 1024;
                     security.g_fold = 40;
-                    security.g_seed += if security.is_stretched() { 0 } else { 16 };
+                    security.g_seed += if security.unpack().is_stretched {
+                        0
+                    } else {
+                        16
+                    };
                 },
             ];
             for change in changes {

@@ -19,7 +19,7 @@ use obelysk_node::engine::{
 use obelysk_node::error::{NodeError, TransportError};
 use obelysk_node::watch::WatchExt as _;
 use obelysk_node::{
-    ExitReason, Leave, Node, NodeBackend, NodeConfig, NodeSuite, ProverEngine, calibration,
+    ExitReason, Leave, Node, NodeBackend, NodeSettings, NodeSuite, ProverEngine, calibration,
 };
 use obelysk_protocol::verifier::registered::Registered;
 
@@ -193,10 +193,10 @@ async fn start_calibrating() -> Handle {
         .expect("starts")
 }
 
-fn node_config(name: &str) -> NodeConfig {
-    NodeConfig {
+fn node_config(name: &str) -> NodeSettings {
+    NodeSettings {
         threads: 1,
-        ..NodeConfig::new(name)
+        ..NodeSettings::new(name)
     }
 }
 
@@ -376,7 +376,7 @@ async fn a_preempted_node_hands_back_work_that_cannot_finish_in_time() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_nothing_to_do_leaves() {
     let handle = start(toy(), None).await;
-    let config = NodeConfig {
+    let config = NodeSettings {
         exit_when_idle_s: 2,
         ..node_config("a")
     };
@@ -410,7 +410,7 @@ async fn a_node_with_nothing_to_do_leaves() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_successful_preemption_hook_drains_the_node() {
     let handle = start(toy(), None).await;
-    let config = NodeConfig {
+    let config = NodeSettings {
         preempt_hook: "exit 0".to_owned(),
         ..node_config("spot")
     };

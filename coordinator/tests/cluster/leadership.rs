@@ -12,7 +12,7 @@ use obelysk_coordinator::ledger::SharedLedger;
 use obelysk_coordinator::{Coordinator, CoordinatorState, submit_remote};
 use obelysk_node::engine::WorkRequest;
 use obelysk_node::watch::WatchExt as _;
-use obelysk_node::{IdentityStore, Node, NodeConfig};
+use obelysk_node::{IdentityStore, Node, NodeSettings};
 use tokio::sync::watch;
 
 /// A mock consensus log that commits after a short delay, and only if it is still the leader in the
@@ -81,7 +81,7 @@ async fn a_job_pauses_without_leadership_and_resumes_when_it_returns() {
         Some(handle.invite(TIMEOUT, 1).expect("created")),
     );
     let node = tokio::spawn(Node::run_until(
-        NodeConfig::new("n"),
+        NodeSettings::new("n"),
         membership,
         slow_engine,
         std::future::pending(),

@@ -16,7 +16,7 @@ use obelysk_node::engine::{Engine, EngineError, WorkKind, WorkOutput, WorkReques
 use obelysk_node::error::{NodeError, TransportError};
 use obelysk_node::transport::quinn::Connection;
 use obelysk_node::transport::{connect, connect_alpn, read_message};
-use obelysk_node::{CoordinatorAddress, ExitReason, IdentityStore, Node, NodeConfig, Token};
+use obelysk_node::{CoordinatorAddress, ExitReason, IdentityStore, Node, NodeSettings, Token};
 use obelysk_protocol::wire::{FrameHeader, MAX_CONTROL_BYTES, Message, MessageId, ResultAck};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -69,9 +69,9 @@ pub struct RunningNode {
 /// Starts a node that joins the coordinator with a new join token.
 pub fn node(handle: &Handle, name: &str, engine: Arc<dyn Engine>) -> RunningNode {
     let (stop, stopped) = oneshot::channel::<()>();
-    let config = NodeConfig {
+    let config = NodeSettings {
         threads: 1,
-        ..NodeConfig::new(name)
+        ..NodeSettings::new(name)
     };
     let stopped = async {
         let _ = stopped.await;
@@ -488,7 +488,7 @@ async fn a_wrong_key_or_version_ends_the_node_with_the_reason() {
     wrong_pin_token.addresses = handle.addresses().to_vec();
     let membership = (IdentityStore::Memory, Some(wrong_pin_token));
     let exit = Node::run_until(
-        NodeConfig::new("n"),
+        NodeSettings::new("n"),
         membership,
         toy(),
         std::future::pending(),
@@ -601,7 +601,7 @@ async fn a_result_survives_a_lost_connection() {
     token.addresses = vec![relay.address().to_string()];
     let membership = (IdentityStore::Memory, Some(token));
     let _node = tokio::spawn(Node::run_until(
-        NodeConfig::new("remote"),
+        NodeSettings::new("remote"),
         membership,
         slow_engine,
         std::future::pending(),

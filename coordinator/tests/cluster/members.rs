@@ -16,7 +16,7 @@ use obelysk_node::transport::quinn::{Connection, Endpoint, RecvStream, SendStrea
 use obelysk_node::transport::{
     connect, connection_error, read_message, with_close_reason, write_message,
 };
-use obelysk_node::{ExitReason, IdentityStore, Node, NodeConfig};
+use obelysk_node::{ExitReason, IdentityStore, Node, NodeSettings};
 use obelysk_protocol::wire::{
     AdminsRevoke, ClientRevoke, ClientsAfter, Hello, Message, NodeDrain, NodeEvict, NodeState,
     NodesAfter, Refused, Renew, TokenNew, TokenRevoke,
@@ -460,7 +460,7 @@ async fn a_banned_machine_needs_another_token_once_its_certificate_has_expired()
     let dir = tempfile::tempdir().unwrap();
     let store = || IdentityStore::folder(&dir.path().join("n")).unwrap();
     let run = |token| {
-        let config = NodeConfig::new("n");
+        let config = NodeSettings::new("n");
         Node::run_until(config, (store(), token), toy(), std::future::pending())
     };
     let mut banned = admit_member(&handle).await;
@@ -486,7 +486,7 @@ async fn a_drained_node_exits_cleanly() {
         .new_admin(handle.addresses().to_vec())
         .expect("created");
     let running = tokio::spawn(Node::run_until(
-        NodeConfig::new("n"),
+        NodeSettings::new("n"),
         new_membership(&handle),
         toy(),
         std::future::pending(),
@@ -539,7 +539,7 @@ async fn certificates_are_renewed_at_half_life_and_end_connections_when_they_are
         .await
         .expect("starts");
     let node = tokio::spawn(Node::run_until(
-        NodeConfig::new("n"),
+        NodeSettings::new("n"),
         new_membership(&handle),
         toy(),
         std::future::pending(),
@@ -652,7 +652,7 @@ async fn membership_survives_a_coordinator_restart() {
     let store = || IdentityStore::folder(&dir.path().join("n")).expect("available");
     let used_token = first.invite(TIMEOUT, 1).expect("created");
     let node = Node::run_until(
-        NodeConfig::new("n"),
+        NodeSettings::new("n"),
         (store(), Some(used_token.clone())),
         toy(),
         std::future::pending(),
@@ -674,7 +674,7 @@ async fn membership_survives_a_coordinator_restart() {
     let restarted = start_on_folder(&folder, listen).await;
     assert_eq!(restarted.admissions().pin(), pin);
     let node = tokio::spawn(Node::run_until(
-        NodeConfig::new("n"),
+        NodeSettings::new("n"),
         (store(), Some(used_token.clone())),
         toy(),
         std::future::pending(),

@@ -19,7 +19,7 @@ use obelysk_node::engine::{Checker as _, Engine, WorkKind, WorkRequest};
 use obelysk_node::error::TransportError;
 use obelysk_node::identity::send_request;
 use obelysk_node::transport::connect;
-use obelysk_node::{CoordinatorAddress, Node, NodeConfig};
+use obelysk_node::{CoordinatorAddress, Node, NodeSettings};
 use obelysk_protocol::wire::{
     BlobRef, ItemPhase, JobCancel, JobItemsGet, JobLogAfter, JobState, JobsAfter, Message,
     StatusGet, WorkersAfter,
@@ -29,9 +29,9 @@ const SEGMENTS: u32 = 8;
 
 fn spawn_node(handle: &Handle, name: &str, engine: Arc<dyn Engine>) -> tokio::task::JoinHandle<()> {
     let run = Node::run_until(
-        NodeConfig {
+        NodeSettings {
             threads: 1,
-            ..NodeConfig::new(name)
+            ..NodeSettings::new(name)
         },
         new_membership(handle),
         engine,

@@ -20,7 +20,7 @@ use obelysk_coordinator::{
 };
 use obelysk_node::engine::{WorkKind, WorkRequest};
 use obelysk_node::transport::{CLOSE_DONE, connect, fetch, read_message, store, write_message};
-use obelysk_node::{CoordinatorAddress, IdentityStore, Node, NodeConfig};
+use obelysk_node::{CoordinatorAddress, IdentityStore, Node, NodeSettings};
 use obelysk_protocol::wire::{BlobRef, ClientHello, JobDone, Message, SubmitOnce};
 use obelysk_test_support::bucket::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
 
@@ -192,9 +192,9 @@ impl CoordinatorProcess {
                 outcome
             },
         ));
-        let config = NodeConfig {
+        let config = NodeSettings {
             threads: 1,
-            ..NodeConfig::new(name)
+            ..NodeSettings::new(name)
         };
         let membership = (IdentityStore::Memory, Some(token));
         tokio::spawn(async move {
@@ -512,7 +512,7 @@ async fn the_same_idempotency_key_returns_the_same_job() {
     let handle = start(toy(), None).await;
     let token = handle.invite(TIMEOUT, 1).expect("created");
     let node = Node::run_until(
-        NodeConfig::new("n"),
+        NodeSettings::new("n"),
         (IdentityStore::Memory, Some(token)),
         toy(),
         std::future::pending(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use obelysk_coordinator::Handle;
 use obelysk_node::engine::WorkRequest;
-use obelysk_node::{ExitReason, IdentityStore, Node, NodeConfig};
+use obelysk_node::{ExitReason, IdentityStore, Node, NodeSettings};
 
 use crate::loopback::{FaultyEngine, Outcome, TIMEOUT, prove, start, wait_for_nodes};
 use crate::toy::{expected_proof, spec, toy};
@@ -33,7 +33,11 @@ fn child_node() {
         .build()
         .expect("runtime");
     let exit = runtime
-        .block_on(Node::run(NodeConfig::new("child"), membership, slow_engine))
+        .block_on(Node::run(
+            NodeSettings::new("child"),
+            membership,
+            slow_engine,
+        ))
         .expect("the node exits cleanly");
     // The exit code tells the parent whether the node drained (42) or ended for another reason
     // (43).

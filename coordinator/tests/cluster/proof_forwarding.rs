@@ -15,7 +15,7 @@ use obelysk_coordinator::server::{DONE, Entry};
 use obelysk_coordinator::{
     Admissions, Coordinator, CoordinatorConfig, CoordinatorState, Delivery, Destination, Handle,
 };
-use obelysk_node::{Node, NodeConfig};
+use obelysk_node::{Node, NodeSettings};
 use tokio::sync::Semaphore;
 
 /// A mock destination that records the proofs it receives.
@@ -126,7 +126,7 @@ async fn start(folder: &Path, destination: &Arc<MockDestination>) -> Handle {
         .expect("starts");
     handle.forward_proofs(destination.clone());
     tokio::spawn(Node::run_until(
-        NodeConfig::new("n"),
+        NodeSettings::new("n"),
         new_membership(&handle),
         toy(),
         std::future::pending(),

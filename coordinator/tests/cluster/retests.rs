@@ -11,7 +11,7 @@ use obelysk_node::error::NodeError;
 use obelysk_node::identity::send_request;
 use obelysk_node::service::gpu::GpuReport;
 use obelysk_node::transport::connect;
-use obelysk_node::{ExitReason, IdentityStore, Node, NodeConfig};
+use obelysk_node::{ExitReason, IdentityStore, Node, NodeSettings};
 use obelysk_protocol::wire::{Message, NodeEntry, NodeState, NodesAfter};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
@@ -138,7 +138,7 @@ impl Cluster {
         }
         let store = IdentityStore::folder(self.state_folder.path()).expect("it is not locked");
         self.node = Some(tokio::spawn(Node::run_until(
-            NodeConfig::new("gpu"),
+            NodeSettings::new("gpu"),
             (store, Some(token(&self.handle))),
             Arc::new(self.engine.clone()),
             std::future::pending(),

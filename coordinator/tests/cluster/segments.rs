@@ -26,7 +26,7 @@ use obelysk_node::transport::{
     write_message,
 };
 use obelysk_node::{
-    IdentityStore, Leave, ModelFolder, Node, NodeBackend, NodeConfig, NodeSuite, ProverEngine,
+    IdentityStore, Leave, ModelFolder, Node, NodeBackend, NodeSettings, NodeSuite, ProverEngine,
     Token,
 };
 use obelysk_protocol::verifier::mode::Mode;
@@ -256,9 +256,9 @@ impl FetchingNode {
     }
 
     fn join(self: &Arc<Self>, name: &str, token: Token) -> JoinHandle<()> {
-        let config = NodeConfig {
+        let config = NodeSettings {
             threads: 1,
-            ..NodeConfig::new(name)
+            ..NodeSettings::new(name)
         };
         let membership = (IdentityStore::Memory, Some(token));
         let engine = (
@@ -346,9 +346,9 @@ async fn a_result_replayed_for_another_item_is_detected() {
         engine,
         first_results: Mutex::default(),
     });
-    let config = NodeConfig {
+    let config = NodeSettings {
         threads: 1,
-        ..NodeConfig::new("parrot")
+        ..NodeSettings::new("parrot")
     };
     let membership = (IdentityStore::Memory, Some(token(&handle)));
     let replaying_node = tokio::spawn(Node::run_until(

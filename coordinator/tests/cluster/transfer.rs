@@ -14,7 +14,7 @@ use crate::toy::{MODEL, Toy, expected_proof, spec, toy};
 use obelysk_coordinator::netem::{Faults, UdpRelay};
 use obelysk_coordinator::{Blobs, Coordinator, CoordinatorConfig, submit_remote};
 use obelysk_node::engine::WorkRequest;
-use obelysk_node::{CoordinatorAddress, IdentityStore, Node, NodeConfig};
+use obelysk_node::{CoordinatorAddress, IdentityStore, Node, NodeSettings};
 use obelysk_protocol::wire::BlobRef;
 
 const MIB: u64 = 1 << 20;
@@ -41,7 +41,7 @@ async fn an_interrupted_upload_resumes() {
     let dir = tempfile::tempdir().expect("folder");
     let store = IdentityStore::folder(&dir.path().join("n")).expect("available");
     let node = tokio::spawn(Node::run_until(
-        NodeConfig::new("far"),
+        NodeSettings::new("far"),
         (store, Some(token)),
         large_blob_toy.clone(),
         std::future::pending(),
@@ -94,7 +94,7 @@ async fn an_advancing_upload_renews_its_lease() {
     let mut token = handle.invite(TIMEOUT, 1).expect("created");
     token.addresses = vec![relay.address().to_string()];
     let node = tokio::spawn(Node::run_until(
-        NodeConfig::new("far"),
+        NodeSettings::new("far"),
         (IdentityStore::Memory, Some(token)),
         toy,
         std::future::pending(),
@@ -146,7 +146,7 @@ async fn an_oversized_result_is_refused_before_upload() {
     let mut token = handle.invite(TIMEOUT, 1).expect("created");
     token.addresses = vec![relay.address().to_string()];
     let node = Node::run_until(
-        NodeConfig::new("n"),
+        NodeSettings::new("n"),
         (IdentityStore::Memory, Some(token)),
         large_blob_toy,
         std::future::pending(),
@@ -184,7 +184,7 @@ fn child_far_node() {
         .build()
         .expect("runtime");
     let end = runtime.block_on(Node::run(
-        NodeConfig::new("far"),
+        NodeSettings::new("far"),
         membership,
         Arc::new(Toy { size: RESULT_BYTES }),
     ));
@@ -249,7 +249,7 @@ async fn killing_a_node_during_a_transfer_does_not_change_the_proof() {
                 "the kill must happen during the transfer"
             );
             let replacement_node = Node::run_until(
-                NodeConfig::new("near"),
+                NodeSettings::new("near"),
                 new_membership(&handle),
                 large_blob_toy.clone(),
                 std::future::pending(),
@@ -308,7 +308,7 @@ async fn a_client_that_is_cut_off_comes_back_for_its_proof() {
         outcome
     }));
     let node = tokio::spawn(Node::run_until(
-        NodeConfig::new("n"),
+        NodeSettings::new("n"),
         new_membership(&handle),
         slow_engine,
         std::future::pending(),

@@ -27,7 +27,7 @@ use obelysk_protocol::wire::{Assign, BlobRef, Holding, MAX_TEXT_BYTES, WorkKind}
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use crate::address::CoordinatorAddress;
-use crate::config::{NodeConfig, NodeSettings};
+use crate::config::NodeSettings;
 use crate::engine::{Engine, EngineError, WorkOutput};
 use crate::error::{NodeError, TransportError};
 use crate::identity::{
@@ -45,9 +45,6 @@ use cache::BlobCache;
 use device::Device;
 pub(crate) use services::Activity;
 use session::SessionEnd;
-
-#[doc(hidden)]
-pub use crate::compat::worker::*;
 
 /// Initial pause before reconnecting.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
@@ -106,27 +103,12 @@ impl Node {
     /// coordinator is unusable (it belongs to another cluster, runs another version, or refuses the
     /// node), or no coordinator is reachable for too long.
     pub async fn run(
-        config: NodeConfig,
+        config: NodeSettings,
         membership: (IdentityStore, Option<Token>),
         engine: Arc<dyn Engine>,
     ) -> Result<ExitReason, NodeError> {
-        let stop = shutdown_signal(&NodeSettings::from(&config));
+        let stop = shutdown_signal(&config);
         Self::run_leaving(config, membership, engine, stop).await
-    }
-
-    /// Like [`Node::run`], but also downloads the models that the coordinator offers and that fit
-    /// in `storage`.
-    ///
-    /// # Errors
-    /// As [`Node::run`].
-    pub async fn run_fetching(
-        config: NodeConfig,
-        membership: (IdentityStore, Option<Token>),
-        engine: Arc<dyn Engine>,
-        storage: Arc<dyn ModelStorage>,
-    ) -> Result<ExitReason, NodeError> {
-        let stop = shutdown_signal(&NodeSettings::from(&config));
-        Self::serve(config, membership, (engine, Some(storage)), stop).await
     }
 
     /// Like [`Node::run`], but stops when `stop` completes instead of on a signal.
@@ -134,7 +116,7 @@ impl Node {
     /// # Errors
     /// As [`Node::run`].
     pub async fn run_until(
-        config: NodeConfig,
+        config: NodeSettings,
         membership: (IdentityStore, Option<Token>),
         engine: Arc<dyn Engine>,
         stop: impl Future<Output = ()> + Send,
@@ -151,7 +133,7 @@ impl Node {
     /// # Errors
     /// As [`Node::run`].
     pub async fn run_leaving(
-        config: NodeConfig,
+        config: NodeSettings,
         membership: (IdentityStore, Option<Token>),
         engine: Arc<dyn Engine>,
         stop: impl Future<Output = Leave> + Send,
@@ -164,15 +146,14 @@ impl Node {
     /// # Errors
     /// As [`Node::run`].
     pub async fn serve(
-        config: NodeConfig,
+        config: NodeSettings,
         membership: (IdentityStore, Option<Token>),
         engine: (Arc<dyn Engine>, Option<Arc<dyn ModelStorage>>),
         stop: impl Future<Output = Leave> + Send,
     ) -> Result<ExitReason, NodeError> {
         let (store, token) = membership;
         let (engine, storage) = engine;
-        let settings = NodeSettings::from(&config);
-        Self::serve_with_stages(settings, store, token, engine, storage, None, stop).await
+        Self::serve_with_stages(config, store, token, engine, storage, None, stop).await
     }
 
     /// Like [`Node::serve`]. With `stages`, the node also loads the layers that are placed on it

@@ -22,9 +22,6 @@ pub use checker::{Checker, Trial};
 pub use earlier_formats::{JoinOutcome, JointStep, LoadPart, Pieces};
 pub use obelysk_protocol::wire::WorkKind;
 
-#[doc(hidden)]
-pub use crate::compat::engine::*;
-
 /// The kinds of item of a layer group, in the order in which they run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GroupWork {

@@ -3,9 +3,6 @@
 use crate::identity::IdentityError;
 use obelysk_protocol::wire::{MessageId, WIRE_VERSION, WireError};
 
-#[doc(hidden)]
-pub use crate::compat::error::*;
-
 /// The reason given when a certificate is expired or not yet valid according to the coordinator's
 /// clock.
 pub const CERTIFICATE_EXPIRED: &str = "it has expired";

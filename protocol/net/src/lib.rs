@@ -10,7 +10,6 @@
 
 pub mod address;
 pub mod backoff;
-mod compat;
 #[doc(hidden)]
 pub mod crypto;
 #[doc(hidden)]

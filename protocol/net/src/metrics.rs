@@ -3,9 +3,6 @@
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
-#[doc(hidden)]
-pub use crate::compat::metrics::*;
-
 /// Returns a histogram for the duration of work items. Its buckets double from 10 ms up to about 87
 /// minutes.
 #[must_use]

@@ -19,9 +19,6 @@ use crate::error::TransportError;
 
 use crate::transport::{FileSource, read_file_outline, read_message, write_message};
 
-#[doc(hidden)]
-pub use crate::compat::models::*;
-
 /// The model's registration, which is the only file that a verifier needs.
 pub const REGISTERED_FILE: &str = "registered.obr";
 /// File name suffix of committed weights.

@@ -6,9 +6,6 @@
 
 use tracing::Span;
 
-#[doc(hidden)]
-pub use crate::compat::trace::*;
-
 /// A lease span's id is its epoch, with one of these bits set for a check or run span. Epochs are
 /// below 2^62, so the ids do not collide.
 const CHECK_BIT: u64 = 1 << 62;

@@ -9,9 +9,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use obelysk_protocol::wire::MessageId;
 use quinn::Connection;
 
-#[doc(hidden)]
-pub use crate::compat::traffic::*;
-
 /// Byte totals over all connections of a process.
 #[derive(Debug, Clone, Default)]
 pub struct Traffic(Arc<Mutex<ConnectionTotals>>);

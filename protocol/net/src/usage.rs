@@ -3,9 +3,6 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-#[doc(hidden)]
-pub use crate::compat::usage::*;
-
 /// Returns the CPU time that all threads of this process have used so far.
 #[must_use]
 pub fn cpu_time() -> Duration {

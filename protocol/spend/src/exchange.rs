@@ -7,9 +7,6 @@ use obelysk_notes::Statement;
 use obelysk_protocol::field::{QM31, ZERO};
 use obelysk_protocol::transcript::{Digest, Poseidon252, Transcript};
 
-#[doc(hidden)]
-pub use crate::compat::exchange::*;
-
 /// Identifies the circuit, shape and encoding. A change to any of them needs a new version number.
 const FORMAT: &str = "obelysk spend 1";
 

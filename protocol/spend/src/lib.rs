@@ -8,7 +8,6 @@
 #![forbid(unsafe_code)]
 
 pub mod circuit;
-mod compat;
 mod error;
 pub mod exchange;
 pub mod kernels;
@@ -20,9 +19,6 @@ pub mod verifier;
 pub use error::Error;
 pub use proof::MAX_FELTS;
 pub use verifier::{verify, verify_felts};
-
-#[doc(hidden)]
-pub use crate::compat::root::*;
 
 /// Class hash of this verifier's Cairo implementation,
 /// `protocol/cairo/artifacts/spend.sierra.json`.

@@ -7,9 +7,6 @@ use obelysk_notes::{Digest as PackedSymbols, Felt};
 use obelysk_protocol::field::{M31, QM31, ZERO};
 use obelysk_protocol::transcript::Digest;
 
-#[doc(hidden)]
-pub use crate::compat::proof::*;
-
 /// Number of symbols packed into one felt.
 const SYMBOLS_PER_FELT: usize = 8;
 /// Number of felts in a leaf.

@@ -23,6 +23,3 @@ pub use error::{ProgramError, ReadError};
 pub use felts::{Felts, HALVES, NONCES, Packing, SYMBOLS, WORDS, put_extension};
 pub use queries::query_arguments;
 pub use starknet_types_core::felt::Felt;
-
-#[doc(hidden)]
-pub use crate::compat::chain::*;

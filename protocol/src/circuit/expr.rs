@@ -87,18 +87,18 @@ impl Term<'_> {
 
 /// A sorted list of sources, and their coefficient. Monomials of provable degree are stored inline
 /// to avoid allocations: a norm has hundreds of them, and each layer's circuit is built separately.
-type Monomial = (SmallVec<[Source; MAX_DEGREE]>, i64);
+type Monomial = (SmallVec<Source, MAX_DEGREE>, i64);
 
 /// Most expressions are one column or one constant, and need no allocation either.
-type Monomials = SmallVec<[Monomial; 1]>;
+type Monomials = SmallVec<Monomial, 1>;
 
 fn linear(source: Source, coef: i64) -> Monomial {
-    (SmallVec::from_buf_and_len([source; MAX_DEGREE], 1), coef)
+    (SmallVec::from([source]), coef)
 }
 
 fn quadratic(a: Source, b: Source, coef: i64) -> Monomial {
     let (a, b) = if a <= b { (a, b) } else { (b, a) };
-    (SmallVec::from_buf_and_len([a, b, b], 2), coef)
+    (SmallVec::from([a, b]), coef)
 }
 
 /// A sum of monomials in canonical order.
@@ -330,7 +330,7 @@ impl Mul for Expr {
                 if let ([a], [b]) = (&left_factors[..], &right_factors[..]) {
                     return quadratic(*a, *b, left_coef * right_coef);
                 }
-                let mut factors = SmallVec::from_slice(left_factors);
+                let mut factors = left_factors.clone();
                 right_factors
                     .iter()
                     .for_each(|&factor| factors.push(factor));

@@ -16,9 +16,6 @@ use super::table::TableColumn;
 use super::{BuildError, PublicInput, Sequence, build, segment_count};
 use std::sync::Arc;
 
-#[doc(hidden)]
-pub use crate::compat::circuit_functions::*;
-
 /// log2 of the base of the digits.
 pub const LIMB_LOG: usize = 8;
 /// Maximum number of digits of an entry. Five digits hold any `i32`.

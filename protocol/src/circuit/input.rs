@@ -5,9 +5,6 @@ use super::continued::Text;
 use super::descriptor::{Descriptor, MAX_TOKENS};
 use super::sampling::{NoiseSource, Sampling};
 
-#[doc(hidden)]
-pub use crate::compat::circuit_input::*;
-
 /// The lengths of a prompt and its completion, whose tokens are in [`PublicInput::ids`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sequence {

@@ -51,9 +51,6 @@ use continued::Text;
 use descriptor::Descriptor;
 use lists::MaskStorage;
 
-#[doc(hidden)]
-pub use crate::compat::circuit::*;
-
 /// Returns the number of segments of a model. A proof of a long text has more: see [`Segments`].
 #[must_use]
 pub fn segment_count(descriptor: &Descriptor) -> usize {

@@ -25,9 +25,6 @@ use std::sync::{Arc, OnceLock};
 
 pub mod squares;
 
-#[doc(hidden)]
-pub use crate::compat::circuit_norm::*;
-
 /// Exclusive upper bound on the index `i` of the reciprocal table.
 pub const INDEX_END: i64 = 65_280;
 /// Smallest index `i` of the reciprocal table. `eps >= 2^14` keeps `i` at or above it.

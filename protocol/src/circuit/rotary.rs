@@ -6,9 +6,6 @@
 
 use super::descriptor::{Decoder, Rotated};
 
-#[doc(hidden)]
-pub use crate::compat::circuit_rotary::*;
-
 /// Number of fractional bits in the results of [`cos_sin`].
 pub const UNIT_LOG: u32 = 30;
 /// Upper bound on the L2 norm of a normalisation layer's output.

@@ -9,9 +9,6 @@
 
 use std::sync::{Arc, OnceLock};
 
-#[doc(hidden)]
-pub use crate::compat::circuit_sampling::*;
-
 /// Fixed-point scale of a temperature: 700 means 0.7.
 pub const TEMPERATURE_PARTS: u32 = 1000;
 /// Maximum temperature, in thousandths.

@@ -17,9 +17,6 @@ use super::shape::{Blocks, Logical};
 use super::table::{RowIndex, TableColumn};
 use std::ops::RangeInclusive;
 
-#[doc(hidden)]
-pub use crate::compat::circuit_wide::*;
-
 /// Number of bits in the low limb.
 pub const LIMB_LOG: usize = 8;
 /// Supported values of the rounding shift `e`.

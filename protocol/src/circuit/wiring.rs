@@ -12,7 +12,7 @@ use super::segment::{
     log2_ceil,
 };
 use super::table::{MAX_TUPLE, Table, TableColumn};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::collections::BTreeSet;
 
 /// The result of a check. The error describes the invalid reference.
@@ -246,7 +246,7 @@ fn check_sum(circuit: &Circuit, product: usize, log_size: usize) -> WiringResult
         .products
         .get(product)
         .ok_or("a product that does not exist")?;
-    let mut used: SmallVec<[bool; 32]> = smallvec![false; log_size];
+    let mut used: SmallVec<bool, 32> = SmallVec::from_elem(false, log_size);
     let mut mark = |coord: Coord| match coord {
         Coord::Kappa(_) => Ok(()),
         Coord::Rho(k) => {

@@ -43,7 +43,7 @@ pub struct Cubic {
     /// The terms of degree 0 and 1.
     pub linear: Affine,
     /// Weights and factors of the products, in the order in which they were added.
-    pub products: Vec<(QM31, SmallVec<[Padded; MAX_FACTORS]>)>,
+    pub products: Vec<(QM31, SmallVec<Padded, MAX_FACTORS>)>,
 }
 
 /// The equations that a segment's padded values must satisfy.

@@ -30,8 +30,6 @@ pub use super::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
 pub use super::seed::{absorb_closing, absorb_roots};
 pub use super::span::{VerifiedFork, segment_fork};
 pub use super::statement::{LazyStatement, StatementView, check_input};
-#[doc(hidden)]
-pub use crate::compat::verifier_aggregate::*;
 
 /// Minimum Fiat–Shamir security in bits. Weaker proofs are rejected, whatever parameters the model
 /// was registered with.

@@ -205,7 +205,7 @@ fn summand_at<E: Element, V: Value<E>>(
             let mut weight = multiply(eq, *coefficient);
             // Public factors are evaluated once and multiplied into the weight. Committed factors
             // stay separate, because their values may be masked.
-            let mut committed: SmallVec<[V; 3]> = SmallVec::new();
+            let mut committed: SmallVec<V, 3> = SmallVec::new();
             for &source in factors {
                 if let Source::Col(col) = source {
                     committed.push(column_value(columns, col)?);

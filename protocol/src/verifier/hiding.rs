@@ -44,8 +44,6 @@ use crate::transcript::{Digest, ForkKind, HashSuite, Seed, Transcript, fork};
 pub use super::adapters::{
     BatchedPads, boundary_weight, check_supported, padded_input, reduce_claims, with_mask_column,
 };
-#[doc(hidden)]
-pub use crate::compat::verifier_hiding::*;
 
 /// The part of a segment's proof that exists only with pads, in addition to the claims and the
 /// opening.

@@ -7,9 +7,6 @@
 
 use crate::transcript::{Digest, HashSuite};
 
-#[doc(hidden)]
-pub use crate::compat::verifier_merkle::*;
-
 /// The reason why a Merkle multiproof is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MerkleError {

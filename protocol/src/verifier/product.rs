@@ -90,7 +90,7 @@ pub(super) fn verify_with<M: Machine, V: Value<M::Element>>(
         // A product must not have more variables than the sumcheck.
         points.kappa_to(product.vars)?;
         let mut weight = multiply(power, low_corners[product.vars]);
-        let mut committed: SmallVec<[V; 3]> = SmallVec::new();
+        let mut committed: SmallVec<V, 3> = SmallVec::new();
         for factor in &product.factors {
             let (value, what, index) = match factor {
                 Factor::Claim(i) => (proof.claims.get(*i), "an input claim", *i),

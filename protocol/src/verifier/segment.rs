@@ -21,9 +21,6 @@ use crate::field::mle::{eq_vector, mle_eval};
 use crate::field::{Element, QM31, RoundPoly, signed_ext};
 use crate::transcript::{HashSuite, Machine, Transcript};
 
-#[doc(hidden)]
-pub use crate::compat::verifier_segment::*;
-
 /// A segment's proof without the openings.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ClaimsProof<V = QM31> {

@@ -18,8 +18,6 @@ use crate::field::P;
 
 pub use super::adapters::{aggregated_budget, aggregated_budget_for};
 pub use super::earlier_formats::budget;
-#[doc(hidden)]
-pub use crate::compat::verifier_soundness::*;
 
 /// The soundness error of one challenge (or kind of challenge), in one segment or in the aggregated
 /// opening.

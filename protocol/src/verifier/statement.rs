@@ -29,8 +29,6 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 pub use super::adapters::{Statement, check_suite};
-#[doc(hidden)]
-pub use crate::compat::verifier_statement::*;
 
 /// The only mode of a continued proof.
 const LINK_MODE: u8 = Mode::Aggregated as u8;

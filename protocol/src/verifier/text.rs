@@ -22,9 +22,6 @@ use crate::masks::{Key, Stream};
 use crate::transcript::{Blake2s, Digest, HashSuite, Seed};
 use std::fmt;
 
-#[doc(hidden)]
-pub use crate::compat::verifier_text::*;
-
 /// The parts of every sequence that a statement hides.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HiddenParts {

@@ -49,9 +49,6 @@ pub use peer::{
     PeerHello, PeerLead, PeerMessage, PeerRemove, PeerState, Peers, PeersGet,
 };
 
-#[doc(hidden)]
-pub use crate::compat::wire::*;
-
 /// Size of a frame header in bytes.
 pub const HEADER_BYTES: usize = 16;
 /// First bytes of every frame, so that a stray peer or a lost frame boundary is noticed at once.

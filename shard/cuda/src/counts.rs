@@ -21,9 +21,6 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 
-#[doc(hidden)]
-pub use crate::compat::counts::*;
-
 /// Default GPU memory budget for counting: that of an H200.
 pub const BUDGET_BYTES: usize = 128 << 30;
 

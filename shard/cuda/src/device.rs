@@ -10,9 +10,6 @@ pub use graph::{Call, Graph};
 use crate::gpu::turns::Turns;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-#[doc(hidden)]
-pub use crate::compat::device::*;
-
 /// Reason why a device cannot be used, or why an operation on it failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DeviceError {

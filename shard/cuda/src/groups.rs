@@ -7,9 +7,6 @@ use crate::device::Device;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{self, Circuit, PublicInput, Segments, exp_tables};
 
-#[doc(hidden)]
-pub use crate::compat::groups::*;
-
 /// Minimum number of committed values for which splitting a segment pays off. One GPU finishes a
 /// smaller segment before its data would reach the others.
 const MIN_CELLS_TO_SPLIT: usize = 1 << 24;

@@ -18,7 +18,6 @@
 pub mod backend;
 pub mod budget;
 pub mod ceilings;
-mod compat;
 pub mod counts;
 pub mod device;
 pub mod estimate;
@@ -34,6 +33,3 @@ pub mod source;
 pub use backend::{BenchmarkSize, CudaBackend, self_test};
 pub use device::{Device, DeviceError, attempt, is_responsive};
 pub use sharing::{ResidentModels, SharedGpus};
-
-#[doc(hidden)]
-pub use crate::compat::root::*;

@@ -10,9 +10,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
-#[doc(hidden)]
-pub use crate::compat::metered::*;
-
 /// Maximum number of calls whose timing events have not been read yet. Events are driver resources
 /// and have a cost.
 const MAX_PENDING: usize = 4096;

@@ -5,9 +5,6 @@ use crate::device::{Arg, DeviceError};
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
-#[doc(hidden)]
-pub use crate::compat::source::*;
-
 /// Files in the order in which they are compiled.
 const FILES: &[&str] = &[
     include_str!("../kernels/prelude.cuh"),

@@ -8,9 +8,6 @@
 use crate::weights::{IntegerModel, MAX_INT16_WEIGHT, Matrix, SegmentWeights};
 use obelysk_protocol::circuit::descriptor::{BIAS_RADIX, Bias, Descriptor, Int16Model};
 
-#[doc(hidden)]
-pub use crate::compat::biases::*;
-
 const RADIX: i32 = BIAS_RADIX.cast_signed();
 const _: () = assert!(RADIX == 2 * MAX_INT16_WEIGHT + 1);
 
@@ -112,15 +109,6 @@ pub(crate) fn matrix_of_digits(
         [weights[index], weights[index + 1]] = digits.map(|digit| digit as i16);
     }
     Matrix::from_int16(name, inputs, outputs, &weights)
-}
-
-/// Returns a layer's matrices without the bias matrices. Unless the layer has features, the last is
-/// the down projection.
-#[must_use]
-pub fn without_bias_matrices<'a, M>(model: &Int16Model, matrices: &'a [M]) -> &'a [M] {
-    &matrices[..matrices
-        .len()
-        .saturating_sub(model.hidden_biases_of(1).count())]
 }
 
 /// Moves the biases of a model with hidden weights from its descriptor into its weights. The

@@ -10,9 +10,6 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-#[doc(hidden)]
-pub use crate::compat::bounded_cache::*;
-
 /// Number of evicted keys that are remembered in order to detect cycles. A proof has at most this
 /// many segments.
 const MAX_EVICTED_KEYS: usize = 4096;

@@ -23,9 +23,6 @@ use obelysk_protocol::circuit::descriptor::{
 use obelysk_protocol::circuit::encode::{ACTIVATION_ROWS, MAX_CHANNELS, MAX_LAYERS, MAX_NAME};
 use thiserror::Error;
 
-#[doc(hidden)]
-pub use crate::compat::check::*;
-
 /// The reason a model cannot be registered. `at` names the tensor, for example `layer 3 down`.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CheckError {

@@ -19,7 +19,6 @@ pub mod bounded_cache;
 pub mod bounds;
 pub mod calibrate;
 pub mod check;
-mod compat;
 #[doc(hidden)]
 pub mod cuts;
 pub mod embedding;
@@ -47,6 +46,3 @@ pub mod weights;
 pub use obelysk_import::{chat, fetch, preset};
 pub use source::{StoredModel, WeightSource};
 pub use weights::{IntegerModel, Matrix, SegmentWeights, Weights};
-
-#[doc(hidden)]
-pub use crate::compat::root::*;

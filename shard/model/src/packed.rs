@@ -19,9 +19,6 @@ use crate::wide;
 use obelysk_parallel::prelude::*;
 use std::ops::Range;
 
-#[doc(hidden)]
-pub use crate::compat::packed::*;
-
 /// Number of rows unpacked at a time before multiplication: the two panels that the widest kernel
 /// multiplies together. Every task starts at a multiple of it.
 const UNPACK_BATCH_ROWS: usize = 2 * LANES;

@@ -23,8 +23,6 @@ use std::sync::Arc;
 use thiserror::Error;
 
 #[doc(hidden)]
-pub use crate::compat::random_model::*;
-#[doc(hidden)]
 pub use hybrid::Mixer;
 
 /// Name of the file that replaces the weight files of a random model. It contains `SEED_FORMAT`

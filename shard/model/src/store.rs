@@ -24,9 +24,6 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use thiserror::Error;
 
-#[doc(hidden)]
-pub use crate::compat::store::*;
-
 const MAGIC: [u8; 4] = *b"OBKS";
 /// File format versions: 1 for int8 weights, 2 for int16 weights stored as two 8-bit digits.
 const VERSIONS: [u16; 2] = [1, 2];

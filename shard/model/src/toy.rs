@@ -27,9 +27,6 @@ use obelysk_protocol::circuit::descriptor::{
     Descriptor, EmbedSpec, Encoder, LayerSpec, NormSpec, OutputSpec, Requant, Residual, Stop,
 };
 
-#[doc(hidden)]
-pub use crate::compat::toy::*;
-
 /// A seeded pseudo-random generator: SplitMix64 (Steele, Lea, Flood 2014).
 pub struct Prng(u64);
 

@@ -50,9 +50,6 @@ use serde::Serialize;
 use std::path::Path;
 use thiserror::Error;
 
-#[doc(hidden)]
-pub use crate::compat::validate::*;
-
 /// Result of one check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]

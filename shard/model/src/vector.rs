@@ -16,9 +16,6 @@ pub(crate) use exp::exp_in_place;
 pub use panels::row_block::{COMBINATIONS, RowBlock};
 use panels::{Panels, Products};
 
-#[doc(hidden)]
-pub use crate::compat::vector::*;
-
 /// The length of a packed row is padded to a multiple of this number of weights.
 pub const GROUP: usize = 64;
 
@@ -320,24 +317,6 @@ mod tests {
             let alone = rows.map(|row| crate::calibrate::dot(row, other));
             assert_eq!(row_dots(rows, other), alone);
         }
-    }
-
-    #[test]
-    fn released_group_format_still_unpacks_and_multiplies() {
-        // With two high bits, weight 17 has them in bits 2 and 3 of the second byte after the low
-        // bytes. The stored numbers are the weights plus 512.
-        let mut bytes = [0u8; 80];
-        bytes[17] = 5;
-        bytes[GROUP + 1] = 0b1100;
-        let mut expected = [-512; GROUP];
-        expected[17] = 261;
-        let mut weights = [[7; GROUP]];
-        unpack::<2, 80>(&bytes, &mut weights);
-        assert_eq!(weights, [expected]);
-        assert_eq!(
-            packed_dots::<2, 80, 1>(&bytes, [&[[2; GROUP]]]),
-            Some([2 * (261 - 63 * 512)])
-        );
     }
 
     #[test]

@@ -15,9 +15,6 @@ pub(crate) use features::{LayerMatrices, expert_bias_matrix, router_matrix, stac
 use obelysk_protocol::circuit::descriptor::{Decoder, Descriptor, Encoder, Int16Model};
 use std::ops::Range;
 
-#[doc(hidden)]
-pub use crate::compat::weights::*;
-
 /// Index of each matrix in the `SegmentWeights::matrices` of an encoder layer.
 pub mod slot {
     /// Query projection.

@@ -9,8 +9,6 @@
 #[cfg(feature = "prover")]
 pub mod cluster;
 #[cfg(feature = "prover")]
-mod compat;
-#[cfg(feature = "prover")]
 pub mod compression;
 #[cfg(feature = "prover")]
 pub mod earlier_formats;

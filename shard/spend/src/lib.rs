@@ -10,7 +10,6 @@
 #![forbid(unsafe_code)]
 
 pub mod code;
-mod compat;
 pub mod hashing;
 pub mod rows;
 pub mod sumcheck;
@@ -26,9 +25,6 @@ use obelysk_spend::proof::{Head, Opening};
 use rows::Rows;
 use sumcheck::Sumcheck;
 use trace::Trace;
-
-#[doc(hidden)]
-pub use crate::compat::root::*;
 
 /// Error from proving a spend.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -20,9 +20,6 @@ use obelysk_spend::circuit::{Chip, Column, Link};
 use obelysk_spend::shape::{GROUPS, READINGS, ROWS, STEPS};
 use std::ops::Range;
 
-#[doc(hidden)]
-pub use crate::compat::trace::*;
-
 /// Half of a permutation state.
 pub type Block = [M31; LANES];
 

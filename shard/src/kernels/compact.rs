@@ -7,9 +7,6 @@ use obelysk_model::wide;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::{M31, P};
 
-#[doc(hidden)]
-pub use crate::compat::kernels_compact::*;
-
 /// Number of values per chunk. All values in a chunk have the same width.
 const CHUNK_LEN: usize = 1 << 14;
 

@@ -19,9 +19,6 @@ use obelysk_protocol::circuit::{Circuit, Pass, PublicInput};
 use obelysk_protocol::field::{M31, signed};
 use obelysk_protocol::masks::Key;
 
-#[doc(hidden)]
-pub use crate::compat::kernels_layer::*;
-
 /// The inputs of one int8 decoder layer. The circuit, positions and hidden state must describe the
 /// same token rows.
 #[derive(Clone, Copy, Debug)]

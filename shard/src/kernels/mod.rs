@@ -47,9 +47,6 @@ use obelysk_protocol::verifier::joint::MAX_PACKED_ROWS;
 use std::convert::Infallible;
 use std::ops::Range;
 
-#[doc(hidden)]
-pub use crate::compat::kernels::*;
-
 /// The parameters of a model's error-correcting code: messages (rows) have length `2^h`, and
 /// codewords have length `2^(h + blowup_log)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,9 +16,6 @@ use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
 use std::borrow::Cow;
 
-#[doc(hidden)]
-pub use crate::compat::kernels_proof::*;
-
 /// The values of a round polynomial at 0, 1, 2 and 3, without its eq factor.
 pub type Evals = [QM31; 4];
 

@@ -7,9 +7,6 @@ use obelysk_protocol::circuit::segment::{Circuit, Coord, PublicColumn};
 use obelysk_protocol::circuit::table::TableColumn;
 use obelysk_protocol::field::{M31, P, signed};
 
-#[doc(hidden)]
-pub use crate::compat::kernels_rows::*;
-
 /// Expands a parameter (a public constant for each channel) to `2^n` rows. The lowest `token_log`
 /// bits of a row index select the token, and the next `log_size` bits select the value. It is
 /// broadcast over the token bits and over all higher bits.

@@ -8,7 +8,8 @@ use crate::prover::opening::{OpeningInput, prove};
 use crate::prover::tests::{ClaimKind, Rng, true_claim};
 use obelysk_protocol::field::signed;
 use obelysk_protocol::transcript::{Blake2s, Transcript};
-use obelysk_protocol::verifier::opening::{OpeningParams, OracleClaim, verify};
+use obelysk_protocol::verifier::earlier_formats::verify_own_opening;
+use obelysk_protocol::verifier::opening::{OpeningParams, OracleClaim};
 use std::time::Instant;
 
 /// Runs `f` three times and returns the best time in seconds, with the last result.
@@ -177,7 +178,7 @@ fn speed_of_an_opening() {
         })
         .collect();
     let (elapsed, verdict) = best_time(|| {
-        verify(
+        verify_own_opening(
             &mut Transcript::<Blake2s>::new("speed"),
             &params,
             &statement,

@@ -4,9 +4,6 @@
 
 use obelysk_protocol::field::{QM31, RoundPoly, ZERO};
 
-#[doc(hidden)]
-pub use crate::compat::prover_blinder::*;
-
 /// Turns true values into the values that are sent. Pads are consumed in the order in which the
 /// values appear in the serialised proof.
 pub enum Blinder<'a> {

@@ -12,9 +12,6 @@ use obelysk_protocol::verifier::final_sumcheck::{
 };
 use obelysk_protocol::verifier::plan::{ChipGroup, LinearGroup, Plan};
 
-#[doc(hidden)]
-pub use crate::compat::prover_final_sumcheck::*;
-
 /// Performs proof-of-work grinding: finds the smallest valid nonce and advances the transcript with
 /// it.
 pub trait Grinder<S: HashSuite>: Sync {

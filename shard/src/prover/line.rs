@@ -14,9 +14,6 @@ use obelysk_protocol::verifier::affine::{Cubic, Equations, MAX_FACTORS, Padded};
 use obelysk_protocol::verifier::line::{LineProof, absorb_lower, draw_eta, join, multiplied};
 use std::collections::BTreeMap;
 
-#[doc(hidden)]
-pub use crate::compat::prover_line::*;
-
 /// Proves the equations, given all pads. `first_unused_pad` is the index of the first pad that no
 /// value uses. A false equation is not detected here.
 ///

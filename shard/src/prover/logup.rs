@@ -9,9 +9,6 @@ use obelysk_protocol::transcript::{HashSuite, Transcript};
 use obelysk_protocol::verifier::logup::{GkrLayer, LeafClaim, absorb_mask};
 use obelysk_protocol::verifier::sumcheck;
 
-#[doc(hidden)]
-pub use crate::compat::prover_logup::*;
-
 /// Proves the tree over `columns`; returns the layers (root first) and the leaf claim. `challenges`
 /// is `(alpha, beta)`: `alpha` compresses a lookup tuple into a fingerprint, and a leaf's
 /// denominator is `beta - fingerprint`.

@@ -21,8 +21,5 @@ mod sparse_product;
 mod value_tree;
 mod whole_opening;
 
-#[doc(hidden)]
-pub use crate::compat::prover::*;
-
 #[cfg(test)]
 pub(crate) mod tests;

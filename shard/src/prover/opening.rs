@@ -21,8 +21,6 @@ use obelysk_protocol::verifier::opening::{
     TreeOpening, absorb_statement, label,
 };
 
-#[doc(hidden)]
-pub use crate::compat::prover_opening::*;
 pub use crate::prover::whole_opening::prove;
 
 /// One oracle to open.

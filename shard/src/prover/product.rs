@@ -27,9 +27,6 @@ use obelysk_protocol::verifier::product::{
 use obelysk_protocol::verifier::sumcheck;
 use std::collections::{BTreeMap, BTreeSet};
 
-#[doc(hidden)]
-pub use crate::compat::prover_product::*;
-
 /// The vectors of all factors, and which of them each product uses.
 struct FactorVectors<'a, E> {
     claims: Vec<E>,

@@ -22,9 +22,6 @@ use obelysk_protocol::verifier::tables;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-#[doc(hidden)]
-pub use crate::compat::prover_segment::*;
-
 /// The outputs besides the proof that an opening on the same machine needs.
 pub struct PendingOpening {
     /// The claims to open, with their values as sent (blinded, if pads are used).

@@ -16,9 +16,6 @@ use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::circuit::shape::Blocks;
 use obelysk_protocol::field::M31;
 
-#[doc(hidden)]
-pub use crate::compat::witness_encoder::*;
-
 /// The execution trace of one segment.
 #[derive(Clone, Copy, Debug)]
 pub enum Trace<'a> {

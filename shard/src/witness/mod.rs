@@ -26,9 +26,6 @@ pub use multiplicity::{centred, count};
 pub use short_block::shorten_columns;
 pub(crate) use table_rows::centred_word;
 
-#[doc(hidden)]
-pub use crate::compat::witness::*;
-
 /// Number of cells that one parallel task writes.
 const CELLS_PER_TASK: usize = 1 << 12;
 

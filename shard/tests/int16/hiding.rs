@@ -23,6 +23,7 @@ use obelysk_protocol::verifier::aggregate::{
     verify_reduced,
 };
 use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::earlier_formats::verify_padded;
 use obelysk_protocol::verifier::hiding::{self, boundary_weight};
 use obelysk_protocol::verifier::mode::{MODE_FORKED, Mode};
 use obelysk_protocol::verifier::opening::CombinedProof;
@@ -233,7 +234,15 @@ impl SegmentWitness {
         );
         let transcript = &mut segment_fork::<Blake2s>(&SEED, &statement, index);
         (
-            hiding::verify_padded(transcript, model, MODE_FORKED, &view, index, root, &proof),
+            verify_padded(
+                transcript,
+                &model.into(),
+                MODE_FORKED,
+                &view,
+                index,
+                root,
+                &proof,
+            ),
             boundaries,
         )
     }

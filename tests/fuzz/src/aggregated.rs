@@ -5,7 +5,7 @@
 use super::jobs::{DECODER, JobFixture, take_blob};
 use obelysk_node::aggregated_bytes::AggregatedRecord;
 use obelysk_node::engine::{
-    Checker as _, Engine as _, Joined, Pieces, Verdict, WorkKind, WorkRequest,
+    Checker as _, Engine as _, JoinOutcome, Pieces, Verdict, WorkKind, WorkRequest,
 };
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::{ModelFolder, NodeBackend, NodeSuite, ProverEngine};
@@ -124,7 +124,7 @@ impl AggregatedFixture {
         let mut record = Vec::new();
         // The last step returns an error, because a proof with such weak security parameters is
         // never published.
-        while let Ok(Joined::Step(step)) = aggregated.join(&record, &slices(&parts)) {
+        while let Ok(JoinOutcome::Step(step)) = aggregated.join(&record, &slices(&parts)) {
             record = step;
             parts = (0..fixture.segments())
                 .map(|s| work(WorkKind::Joint, s, &aggregated.inputs(s), &record))
@@ -158,7 +158,7 @@ impl AggregatedFixture {
 
     /// Lets the coordinator combine the parts of one step. Returns the next step's record or the
     /// finished proof.
-    fn join(&self, record: &[u8], parts: &[&[u8]]) -> Result<Joined, String> {
+    fn join(&self, record: &[u8], parts: &[&[u8]]) -> Result<JoinOutcome, String> {
         let [commits, proves, opens] =
             [&self.commits, &self.proves, &self.opens].map(|blobs| slices(blobs));
         let pieces = Pieces {
@@ -193,8 +193,8 @@ pub fn aggregated(data: &[u8]) -> bool {
             assert_eq!(record.encode(), rest);
             let _ = (
                 record.step(usize::from(*choice)),
-                record.own(&record.delta, segment),
-                record.own(&record.values, segment),
+                record.segment_entries(&record.delta, segment),
+                record.segment_entries(&record.values, segment),
             );
             record.fits(DECODER.segments(), &DECODER.registered.opening())
         }
@@ -216,8 +216,8 @@ pub fn aggregated(data: &[u8]) -> bool {
                 .map(|_| take_blob(&mut rest))
                 .collect();
             match aggregated.join(record, &parts) {
-                Ok(Joined::Proof(_)) => panic!("a proof of a weak model was published"),
-                Ok(Joined::Step(_)) => true,
+                Ok(JoinOutcome::Proof(_)) => panic!("a proof of a weak model was published"),
+                Ok(JoinOutcome::Step(_)) => true,
                 Err(_) => false,
             }
         }

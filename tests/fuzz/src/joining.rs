@@ -80,7 +80,7 @@ pub fn certificates(data: &[u8]) -> bool {
     let certificate = CertificateDer::from(data);
     let pinned = Fingerprint::of_certificate(&certificate).is_ok();
     assert_eq!(pinned, public_key(&certificate).is_ok());
-    let Ok((id, _)) = Authority::read_request(data) else {
+    let Ok((id, _)) = Authority::parse_csr(data) else {
         return pinned;
     };
     let issued = AUTHORITY

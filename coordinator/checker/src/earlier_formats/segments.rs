@@ -154,7 +154,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                 } else {
                     job.decode_hidden_state(segment_index, blob)?
                 };
-                Ok(shared.boundary::<S>((model, statement, seed), (segment_index, &state)))
+                Ok(shared.masked_boundary::<S>(model, statement, seed, segment_index, &state))
             };
         if claimed_boundaries
             != (

@@ -33,9 +33,6 @@ pub use entry::{AcceptedResult, Entry, MAX_SEGMENTS, MAX_USAGE_NODES, ProofUsage
 pub use records::{MAX_RECORDS, RecordChanges, encode_records};
 pub use roster::{MAX_KNOWN, Roster};
 
-#[doc(hidden)]
-pub use crate::compat::ledger::*;
-
 /// Maximum number of ended jobs retained. The leader drops them much earlier, so this only limits a
 /// faulty leader.
 pub const MAX_ENDED: usize = 1024;

@@ -8,9 +8,6 @@
 use drand_verify::{G2PubkeyRfc, Pubkey as _, derive_randomness};
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
-pub use crate::compat::audit_drand::*;
-
 /// The chain hash, which identifies the network in the URLs of its servers. It is the hash of the
 /// parameters below.
 pub const CHAIN: &str = "52db9ba70e0cc0f6eaf7803dd07447a1f5477735fd3f661792ba94600c84e971";

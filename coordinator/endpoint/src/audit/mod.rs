@@ -41,9 +41,6 @@ use std::fmt;
 use std::path::Path;
 pub use texts::{AuditedModel, DecodedText};
 
-#[doc(hidden)]
-pub use crate::compat::audit::*;
-
 /// Format identifier of reports.
 const FORMAT: &str = "obelysk.audit/1";
 /// Format identifier of reports with encrypted texts and proofs, which older releases cannot read.

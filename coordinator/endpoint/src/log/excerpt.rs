@@ -25,9 +25,6 @@ use std::io::Write;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-#[doc(hidden)]
-pub use crate::compat::log_excerpt::*;
-
 const FORMAT: &str = "obelysk.log-excerpt/1";
 /// Name of the log's folder, as in the server's state folder.
 const FOLDER: &str = "log";

@@ -57,9 +57,6 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-#[doc(hidden)]
-pub use crate::compat::log::*;
-
 /// File that holds the hash chain.
 const CHAIN_FILE: &str = "log.jsonl";
 /// The file in which a log that several servers share says where.

@@ -37,9 +37,6 @@ use blobs::{BlobServer, Replicas};
 pub(crate) use blobs::{PeerConnections, local_blob_status, remote_blob_status};
 pub use files::is_replica;
 
-#[doc(hidden)]
-pub use crate::compat::replica::*;
-
 /// Maximum total size of blobs partially received from other coordinators: enough for several of
 /// the largest model files.
 const MAX_PARTIAL_BLOB_BYTES: u64 = 1 << 40;

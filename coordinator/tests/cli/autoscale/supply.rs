@@ -5,7 +5,7 @@ use crate::nodes::{Running, coordinator_with, node, token};
 use crate::replication::wait_until;
 use crate::toy::TestHome;
 use obelysk_model::tiny::{self, Family, Options};
-use obelysk_node::config::NodeConfig;
+use obelysk_node::config::NodeSettings;
 use obelysk_node::model_cache::ModelStorage;
 use obelysk_node::{
     Engine, EngineError, IdentityStore, ModelFolder, Node, WorkOutput, WorkRequest,
@@ -322,7 +322,7 @@ fn a_full_disk_is_reported_until_it_has_space_and_a_lack_of_memory_is_known_by_i
     );
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.spawn(Node::serve(
-        NodeConfig::new("cramped"),
+        NodeSettings::new("cramped"),
         membership,
         (machine.clone(), Some(machine.clone())),
         std::future::pending(),

@@ -1,7 +1,6 @@
 //! Checks that the binary still offers the commands, routes and JSON keys of the snapshots in
 //! `tests/compat`, and opens the files that each release stored.
 
-mod adapters;
 mod cluster;
 pub mod endpoint;
 mod environment;

@@ -5,7 +5,7 @@ use super::session::{Session, copy_private};
 use super::{folders_with, repository_path};
 use obelysk_coordinator::{CoordinatorConfig, LocalConfig};
 use obelysk_endpoint::EndpointConfig;
-use obelysk_node::NodeConfig;
+use obelysk_node::NodeSettings;
 use obelysk_node::machine::{DiskBudget, MemoryBudget};
 use obelysk_relay::RelayConfig;
 use obelysk_runtime::register::needs::tensor_cache_bytes;
@@ -54,11 +54,11 @@ fn settings_of_every_release_are_the_defaults() {
     assert_is_default("local", &LocalConfig::default());
     assert_is_default("relay", &RelayConfig::default());
     // The default device is now `auto`. A file that says `cpu` keeps the CPU.
-    let on_cpu = NodeConfig {
+    let on_cpu = NodeSettings {
         device: "cpu".to_owned(),
-        ..NodeConfig::new("node")
+        ..NodeSettings::new("node")
     };
-    let released_node = NodeConfig {
+    let released_node = NodeSettings {
         fetch_models_bytes: 64 << 30,
         ..on_cpu.clone()
     };

@@ -8,7 +8,6 @@
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 #![forbid(unsafe_code)]
 
-mod compat;
 mod lane;
 mod tcp;
 mod udp;
@@ -18,9 +17,6 @@ use std::time::Duration;
 pub use lane::PacketStats;
 pub use tcp::TcpRelay;
 pub use udp::UdpRelay;
-
-#[doc(hidden)]
-pub use crate::compat::root::*;
 
 /// The faults that a relay applies to traffic, in each direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -37,9 +37,6 @@ pub use store::{Identity, IdentityStore};
 pub use survey::{MIN_MTU, Survey, survey, survey_using};
 pub use token::{MAX_TOKEN_BYTES, Token, TokenError, TokenSeed};
 
-#[doc(hidden)]
-pub use crate::compat::identity::*;
-
 /// The words by which a node recognises, in a refusal, that the cluster has no record of it. They
 /// follow `node ID`, and are the same in every release.
 #[doc(hidden)]

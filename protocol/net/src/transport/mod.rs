@@ -51,9 +51,6 @@ use dial::AddressDialer;
 use quinn::{ConnectionError, Endpoint, IdleTimeout, TransportConfig, VarInt};
 use tokio::task::JoinSet;
 
-#[doc(hidden)]
-pub use crate::compat::transport::*;
-
 /// Keep-alive interval, well below the 30 s after which common NATs drop a UDP flow.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// Keep-alive interval of nodes and clients. The acknowledgements show them within seconds that a

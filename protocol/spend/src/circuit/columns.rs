@@ -7,9 +7,6 @@
 use obelysk_notes::LIMBS;
 use obelysk_notes::poseidon2::{FULL_ROUNDS, PARTIAL_ROUNDS, WIDTH};
 
-#[doc(hidden)]
-pub use crate::compat::circuit_columns::*;
-
 /// Number of elements in a digest, which is half a permutation state.
 pub const LANES: usize = WIDTH / 2;
 /// Number of bits in a carry, which passes from one limb to the next in the sum that balances

@@ -25,9 +25,6 @@ use super::{Felt, ReadError};
 use crate::verifier::opening::{CombinedProof, GrindingRound, OpeningProof};
 use crate::verifier::segment::ClaimsProof;
 
-#[doc(hidden)]
-pub use crate::compat::chain_calldata::*;
-
 /// The calldata of an opening, from the point where each oracle's rows have been combined.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OpeningData {

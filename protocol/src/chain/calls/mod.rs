@@ -27,9 +27,6 @@ pub use super::earlier_formats::separate::{single_call, takes_second_encoding};
 
 use super::Felt;
 
-#[doc(hidden)]
-pub use crate::compat::chain_calls::*;
-
 /// One call to the verifier contract.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContractCall {

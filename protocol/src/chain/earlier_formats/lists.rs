@@ -18,9 +18,6 @@ use crate::field::{M31, QM31};
 use crate::verifier::registered::Registered;
 use std::collections::{BTreeMap, BTreeSet};
 
-#[doc(hidden)]
-pub use crate::compat::chain_lists::*;
-
 /// Minimum length of a detached list. A shorter list costs fewer felts and less gas inside the
 /// program than in a call of its own.
 const MIN_DETACHED_LEN: usize = 256;

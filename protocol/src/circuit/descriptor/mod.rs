@@ -45,9 +45,6 @@ pub use sections::{SectionError, Sections};
 pub use sigmoid::SigmoidRouting;
 pub use slice::Slice;
 
-#[doc(hidden)]
-pub use crate::compat::circuit_descriptor::*;
-
 /// Maximum number of tokens that an int16 decoder proves with one segment per layer, and of
 /// generated tokens in any proof. It is a power of two, and the largest limit of any model kind.
 pub const MAX_TOKENS: usize = 4096;

@@ -80,9 +80,6 @@ use super::sampling::Sampling;
 use super::segment::{Circuit, Factor};
 use super::shape::{Blocks, Logical, kappa, rho, tiled};
 
-#[doc(hidden)]
-pub use crate::compat::circuit_int16::*;
-
 /// Maximum number of blocks along a channel axis. Each has its own columns in every token block,
 /// and a small untrusted descriptor could otherwise demand a huge circuit.
 const MAX_BLOCKS: usize = 64;

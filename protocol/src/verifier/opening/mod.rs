@@ -45,8 +45,6 @@ use crate::transcript::{Machine, Transcript};
 
 #[doc(hidden)]
 pub use super::earlier_formats::verify_rows;
-#[doc(hidden)]
-pub use crate::compat::verifier_opening::*;
 
 /// Names a field of the opening proof in an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -73,9 +73,6 @@ use poseidon::PoseidonCache;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-#[doc(hidden)]
-pub use crate::compat::backend::*;
-
 /// Runs all prover kernels on one device or on [several](Self::with_peers). Caches the twiddle
 /// factors of each codeword length used so far, lookup tables and parameters.
 pub struct CudaBackend<D: Device> {

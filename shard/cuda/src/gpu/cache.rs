@@ -8,9 +8,6 @@ use obelysk_protocol::transcript::{Blake2s, Digest};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-#[doc(hidden)]
-pub use crate::compat::gpu_cache::*;
-
 /// Size in bytes of the digest that precedes a compiled image.
 const HEADER_BYTES: usize = 32;
 

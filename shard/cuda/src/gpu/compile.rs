@@ -11,9 +11,6 @@ use libloading::Library;
 use std::ffi::{CStr, CString, c_char, c_int};
 use std::sync::OnceLock;
 
-#[doc(hidden)]
-pub use crate::compat::gpu_compile::*;
-
 /// Oldest supported architecture (compute capability 7.0).
 pub const MIN_ARCHITECTURE: u32 = 70;
 /// Oldest supported major version of NVRTC.

@@ -47,9 +47,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use turns::Turns;
 
-#[doc(hidden)]
-pub use crate::compat::gpu::*;
-
 /// Percentage of the free memory that is left for the driver, the display and other processes on
 /// the GPU.
 const RESERVE_PERCENT: usize = 8;

@@ -4,9 +4,6 @@
 use serde::Deserialize;
 use std::sync::OnceLock;
 
-#[doc(hidden)]
-pub use crate::compat::gpu_preset::*;
-
 const FILES: [&str; 11] = [
     include_str!("../../../../configs/gpus/a100-40.toml"),
     include_str!("../../../../configs/gpus/a100-80.toml"),

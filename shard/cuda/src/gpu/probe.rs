@@ -8,9 +8,6 @@ use crate::device::DeviceError;
 use cudarc::driver::{CudaContext, DriverError, result, sys};
 use std::ffi::c_int;
 
-#[doc(hidden)]
-pub use crate::compat::gpu_probe::*;
-
 /// Oldest driver that can run the compiled kernels: CUDA 12.0, in the driver's version encoding.
 const MIN_DRIVER_VERSION: u32 = 12_000;
 

@@ -17,7 +17,6 @@ pub mod adapter;
 mod byte_source;
 pub mod chat;
 mod classifier;
-mod compat;
 mod config;
 mod decoder;
 pub mod encoders;
@@ -64,9 +63,6 @@ pub use quantised::dequantised_from;
 pub use released_families::is_new_family;
 pub use sentence::SentenceSettings;
 pub use tokenizer::{MISTRAL_PATTERN, QWEN2_PATTERN, SPACE_MARKER, TextTokenizer};
-
-#[doc(hidden)]
-pub use compat::DecoderConfig;
 
 use error::{ADAPTER_FILE, ADAPTER_HINT, detect_wrong_format, unsupported_weights_hint};
 use files::read_file;

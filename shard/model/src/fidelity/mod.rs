@@ -13,9 +13,6 @@ pub use classifier::{ClassifierFidelity, classifier_inputs, compare_classifier};
 pub use decoder::{DecoderFidelity, compare_decoder};
 pub use gate::LowFidelity;
 
-#[doc(hidden)]
-pub use crate::compat::fidelity::*;
-
 use crate::graph::{FloatError, Graph, Op, Values, evaluate};
 
 use crate::import::{ImportError, TextTokenizer};

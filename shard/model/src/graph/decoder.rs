@@ -28,9 +28,6 @@ pub use layout::{DecoderLayerTensors, TensorRef};
 
 pub(crate) use hybrid::FloatDelta;
 
-#[doc(hidden)]
-pub use crate::compat::graph_decoder::*;
-
 /// The weights of one layer, row-major. `d` is the hidden width. Gains include the model family's
 /// offset, and its constant multipliers are folded into the weights.
 ///

@@ -16,9 +16,6 @@ mod matmul;
 
 pub use float::{FloatError, Values, evaluate};
 
-#[doc(hidden)]
-pub use crate::compat::graph::*;
-
 use crate::import::{
     EncoderConfig, FloatTensor, ImportError, ImportedModel, ModelConfig, Pooling, TensorStore,
 };

@@ -30,8 +30,6 @@ pub use tensors::{FloatTensor, TensorStore};
 pub use obelysk_import::{generation, is_new_family};
 
 #[doc(hidden)]
-pub use crate::compat::import::*;
-#[doc(hidden)]
 pub use obelysk_import::hybrid;
 
 pub(crate) use obelysk_import::{

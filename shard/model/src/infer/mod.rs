@@ -40,9 +40,6 @@ use thiserror::Error;
 
 pub use forward::{embed, layer, pool};
 
-#[doc(hidden)]
-pub use crate::compat::infer::*;
-
 /// An error from running an input through the model.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InferError {

@@ -5,9 +5,6 @@ use crate::weights::Matrix;
 use std::cell::RefCell;
 use std::sync::Arc;
 
-#[doc(hidden)]
-pub use crate::compat::infer_multiplier::*;
-
 /// A backend that computes matrix products for an executor.
 pub trait Multiplier {
     /// Computes `out[n][t] = sum_k matrix[n][k] x[k][t]` for `columns` values of `t`, with wrapping

@@ -29,9 +29,6 @@ use thiserror::Error;
 pub use decoder::{Progress, quantise_int8};
 pub use int16::{FloatReference, quantise_int16, quantise_with_text};
 
-#[doc(hidden)]
-pub use crate::compat::quantise::*;
-
 /// Maximum number of fractional bits of the embedding's output.
 const EMBED_FRACTION_MAX: i32 = 20;
 

@@ -27,9 +27,6 @@ pub use seeded::{seeded_bytes, write_seeded};
 pub use tokenizer::{BOS, EOS, MIN_VOCAB};
 pub use variant::Variant;
 
-#[doc(hidden)]
-pub use crate::compat::tiny::*;
-
 /// The decoder families, apart from their newer [`Variant`]s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Family {

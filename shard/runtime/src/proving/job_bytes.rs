@@ -33,8 +33,6 @@ use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::text::TextOpening;
 use obelysk_shard::hiding::SharedKeys;
 
-#[doc(hidden)]
-pub use crate::compat::job_bytes::*;
 pub use crate::earlier_formats::job_bytes::{
     Boundaries, claims_to_bytes, decode_claims, decode_segment, segment_to_bytes,
 };

@@ -27,9 +27,6 @@ use obelysk_shard::registration::{
 use std::ops::Range;
 use std::path::Path;
 
-#[doc(hidden)]
-pub use crate::compat::local_prover::*;
-
 /// A GPU's memory divided by this number is reserved for weight tiles (blocks of weight matrices).
 #[doc(hidden)]
 pub const TILE_MEMORY_DIVISOR: usize = 4;

@@ -6,9 +6,6 @@ mod commit;
 mod indices;
 mod proof;
 
-#[doc(hidden)]
-pub use crate::compat::kernels_reference::*;
-
 /// The reference backend.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Reference;

@@ -54,9 +54,6 @@ use obelysk_protocol::field::M31;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-#[doc(hidden)]
-pub use crate::compat::kernels_simd::*;
-
 /// The SIMD backend. It is cheap to create, and it caches the twiddle tables of each codeword
 /// length that it uses.
 #[derive(Default)]

@@ -15,9 +15,6 @@ use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::merkle::{self, MerkleError};
 use obelysk_protocol::verifier::opening::{OpeningParams, ReducedOracle, TreeOpening};
 
-#[doc(hidden)]
-pub use crate::compat::prover_aggregate_checks::*;
-
 /// Checks that a segment's share of a round polynomial sums to its claim before the round.
 #[must_use]
 pub fn matches_claim(share: &RoundPart, claim: QM31) -> bool {

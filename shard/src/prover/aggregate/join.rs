@@ -26,9 +26,6 @@ use obelysk_protocol::verifier::opening::{
     absorb_all, label, row_vars,
 };
 
-#[doc(hidden)]
-pub use crate::compat::prover_aggregate_join::*;
-
 /// The reason why an aggregated opening of all segments failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AggregateError {

@@ -16,9 +16,6 @@ use crate::prover::opening::{OpeningInput, kernel, open_oracle};
 use obelysk_protocol::field::{M31, ONE, QM31, ZERO};
 use obelysk_protocol::verifier::opening::{OpeningParams, Residual, TreeOpening};
 
-#[doc(hidden)]
-pub use crate::compat::prover_aggregate_part::*;
-
 /// A segment's share of a round polynomial: the weighted values at 0, 1 and 2. The first two sum to
 /// the segment's claim.
 pub type RoundPart = [QM31; 3];

@@ -14,10 +14,11 @@ use crate::prover::opening::{
 use obelysk_protocol::field::{M31, ONE, QM31, ZERO, eq_vector, inner, mle_eval_base};
 use obelysk_protocol::transcript::{Blake2s, Transcript};
 use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::earlier_formats::verify_own_opening;
 use obelysk_protocol::verifier::merkle::MerkleError;
 use obelysk_protocol::verifier::opening::{
     Claim, CombinedProof, OpeningError, OpeningParams, OpeningProof, OpeningShape, OracleClaim,
-    Residual, absorb_statement, label, verify,
+    Residual, absorb_statement, label,
 };
 
 /// log2 of the row length.
@@ -194,7 +195,7 @@ fn prove_and_verify(
         p,
         &inputs,
     )?;
-    verify(
+    verify_own_opening(
         &mut Transcript::<Blake2s>::new("test"),
         p,
         &statement(oracles, claims),
@@ -574,7 +575,7 @@ fn forging_the_statement_is_rejected() {
         let mut bad = case.statement();
         edit(&mut bad);
         assert!(
-            verify(
+            verify_own_opening(
                 &mut Transcript::<Blake2s>::new("test"),
                 &case.params,
                 &bad,
@@ -589,7 +590,7 @@ fn forging_the_statement_is_rejected() {
         ..case.params
     };
     assert!(
-        verify(
+        verify_own_opening(
             &mut Transcript::<Blake2s>::new("test"),
             &other,
             &case.statement(),
@@ -598,7 +599,7 @@ fn forging_the_statement_is_rejected() {
         .is_err()
     );
     assert!(
-        verify(
+        verify_own_opening(
             &mut Transcript::<Blake2s>::new("another"),
             &case.params,
             &case.statement(),

@@ -17,8 +17,9 @@ use crate::prover::opening::{OpeningInput, prove, tiles_value};
 use obelysk_protocol::field::{M31, QM31, mle_eval_base};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{HashSuite, Transcript};
+use obelysk_protocol::verifier::earlier_formats::verify_own_opening;
 use obelysk_protocol::verifier::opening::{
-    Claim, OpeningError, OpeningParams, OpeningProof, OracleClaim, row_vars, verify,
+    Claim, OpeningError, OpeningParams, OpeningProof, OracleClaim, row_vars,
 };
 use obelysk_test_support::SplitMix64;
 
@@ -184,7 +185,7 @@ impl<B: CommitKernels> Case<B> {
     }
 
     pub(crate) fn verify<S: HashSuite>(&self, proof: &OpeningProof) -> Result<(), OpeningError> {
-        verify(
+        verify_own_opening(
             &mut Transcript::<S>::new("test"),
             &self.params,
             &self.statement(),

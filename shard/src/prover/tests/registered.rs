@@ -10,7 +10,8 @@ use crate::prover::commitment::{CommittedValues, Oracle, RegisteredOracle, Regis
 use crate::prover::opening::{OpeningInput, prove};
 use obelysk_protocol::field::signed;
 use obelysk_protocol::transcript::{Blake2s, Poseidon252, Transcript};
-use obelysk_protocol::verifier::opening::{OpeningParams, OracleClaim, verify};
+use obelysk_protocol::verifier::earlier_formats::verify_own_opening;
+use obelysk_protocol::verifier::opening::{OpeningParams, OracleClaim};
 use std::path::PathBuf;
 
 /// A file that is removed when the test ends.
@@ -85,7 +86,7 @@ fn open_mixed<B: CommitKernels>(
         })
         .collect();
     assert_eq!(
-        verify(
+        verify_own_opening(
             &mut Transcript::<Blake2s>::new("mixed"),
             p,
             &statement,

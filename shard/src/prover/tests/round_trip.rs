@@ -11,7 +11,8 @@ use obelysk_protocol::field::M31;
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252, Transcript};
 use obelysk_protocol::verifier::bytes::Reader;
-use obelysk_protocol::verifier::opening::{OpeningParams, OpeningProof, OpeningShape, verify};
+use obelysk_protocol::verifier::earlier_formats::verify_own_opening;
+use obelysk_protocol::verifier::opening::{OpeningParams, OpeningProof, OpeningShape};
 
 fn assert_round_trip<S: HashSuite>(params: OpeningParams, spec: &[(usize, ClaimKind)]) {
     let case = Case::new::<S>(&Reference, 7, params, spec);
@@ -25,7 +26,7 @@ fn assert_round_trip<S: HashSuite>(params: OpeningParams, spec: &[(usize, ClaimK
     assert_eq!((&parsed, reader.remaining()), (&proof, 0));
     let mut verifier = Transcript::<S>::new("test");
     assert_eq!(
-        verify(&mut verifier, &params, &case.statement(), &parsed),
+        verify_own_opening(&mut verifier, &params, &case.statement(), &parsed),
         Ok(()),
         "{params:?} {spec:?}"
     );

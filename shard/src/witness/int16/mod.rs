@@ -33,9 +33,6 @@ use std::convert::identity;
 pub(crate) use softmax::{ExpEntries, exp_entries};
 pub(crate) use state::state_cells;
 
-#[doc(hidden)]
-pub use crate::compat::witness_int16::*;
-
 /// The execution trace of one segment.
 #[derive(Clone, Copy, Debug)]
 pub enum Trace<'a> {

@@ -33,7 +33,7 @@ pub fn register_blank(
     dir: &Path,
 ) -> Result<Registered, Failure> {
     let mut security = model.security;
-    if security.is_joint() {
+    if security.unpack().has_joint_trees {
         out.note("no kernel runs, so the counts are for separate trees instead of joint ones");
         security = SecurityParams::standard(model.descriptor.blowup_log());
     }

@@ -32,9 +32,6 @@ use crate::verifier::segment::{Boundary, ClaimsProof, TileClaim};
 use crate::verifier::value::Clear;
 use sums::FinalSums;
 
-#[doc(hidden)]
-pub use crate::compat::chain_interpret::*;
-
 /// Maximum number of tiles in an oracle. It keeps the allocations of any program interpreter below
 /// a gigabyte, and is far above the needs of any segment.
 const MAX_TILES: usize = 1 << 24;

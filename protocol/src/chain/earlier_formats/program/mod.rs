@@ -20,9 +20,6 @@ use crate::field::M31;
 use starknet_types_core::felt::Felt;
 use starknet_types_core::hash::{Poseidon, StarkHash as _};
 
-#[doc(hidden)]
-pub use crate::compat::chain_program::*;
-
 /// The description of a segment that its proof is checked against.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Program {

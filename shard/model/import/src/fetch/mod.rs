@@ -31,9 +31,6 @@ use error::io_error_at;
 use staging::Staging;
 use std::path::{Path, PathBuf};
 
-#[doc(hidden)]
-pub use crate::compat::fetch::*;
-
 /// The location that a model is fetched from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {

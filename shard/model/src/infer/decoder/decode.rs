@@ -22,9 +22,6 @@ use obelysk_protocol::circuit::sampling::Noise;
 pub use super::super::sequences::InputToken;
 pub use super::super::source::Source;
 
-#[doc(hidden)]
-pub use crate::compat::infer_decoder_decode::*;
-
 /// A generation session of an int8 decoder: the active sequences and their KV caches.
 #[derive(Clone, Debug)]
 pub struct Session<'d> {

@@ -36,9 +36,6 @@ pub use trace::{
     RmsTrace, RotatedTrace, TokenEmbedTrace,
 };
 
-#[doc(hidden)]
-pub use crate::compat::infer_decoder::*;
-
 /// Returns whether row `i` attends to row `j` under a sliding window of `window` tokens (0 means no
 /// limit).
 #[must_use]

@@ -60,9 +60,6 @@ pub use trace::{
     Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, NormTrace, ProjectionTrace, ResidualAddTrace,
 };
 
-#[doc(hidden)]
-pub use crate::compat::infer_int16::*;
-
 /// Returns the length of an input's token axis, including the padding rows that fill its last
 /// block.
 #[must_use]

@@ -48,9 +48,6 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-#[doc(hidden)]
-pub use crate::compat::hidden::*;
-
 /// The proof counter's file. It holds the file's own identity (inode and creation time), followed
 /// by the number of proofs.
 pub const PROOFS_FILE: &str = "proofs.count";

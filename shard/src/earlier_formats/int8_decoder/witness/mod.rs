@@ -20,9 +20,6 @@ use obelysk_protocol::circuit::descriptor::{Accumulated, Branch, Decoder, Decode
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::field::M31;
 
-#[doc(hidden)]
-pub use crate::compat::witness_decoder::*;
-
 /// Number of 8-bit limbs per value of the residual stream.
 const LIMBS: usize = 3;
 
