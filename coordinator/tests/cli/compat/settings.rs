@@ -56,6 +56,7 @@ fn settings_of_every_release_are_the_defaults() {
     // The default device is now `auto`. A file that says `cpu` keeps the CPU.
     let on_cpu = NodeSettings {
         device: "cpu".to_owned(),
+        weight_bytes: Some(obelysk_model::source::WEIGHT_BYTES as u64),
         ..NodeSettings::new("node")
     };
     let released_node = NodeSettings {

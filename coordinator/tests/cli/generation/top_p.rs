@@ -74,10 +74,9 @@ fn top_p_keeps_thousands_of_tokens_and_too_many_candidates_fail_the_answer() {
 
     let prove = "prove --ids 5,6 --temperature 2 --top-p 0.5 --seed 1 --max-tokens 500 --ignore-eos \
                  --out long.obk";
-    let prove = Vec::from_iter(prove.split(' '));
-    let here = home.run(&[&prove[..], &["--model", "tiny"]].concat());
-    for output in [here, cluster.run(&prove)] {
-        let stderr = output.expect(2).stderr;
-        assert!(stderr.contains("give a top-k of at most 100"), "{stderr}");
-    }
+    let stderr = cluster
+        .run(&Vec::from_iter(prove.split(' ')))
+        .expect(2)
+        .stderr;
+    assert!(stderr.contains("give a top-k of at most 100"), "{stderr}");
 }

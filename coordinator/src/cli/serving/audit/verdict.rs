@@ -265,6 +265,9 @@ impl Verdict {
         self.warnings
             .iter()
             .for_each(|warning| out.field("warning", warning));
+        self.reason
+            .iter()
+            .for_each(|reason| out.field("reason", reason));
         out.field("report", self.report.display());
         self.uploaded
             .iter()

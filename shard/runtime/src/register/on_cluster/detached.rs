@@ -13,6 +13,7 @@ use crate::register::{RegisterOptions, Weights, options::StoredOptions};
 use obelysk_net::identity::Id;
 use obelysk_net::service::catalog;
 use obelysk_net::service::task_jobs::{Accepted, Request};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -27,6 +28,9 @@ struct Spec {
     name: String,
     #[serde(with = "StoredOptions")]
     options: RegisterOptions,
+    /// A job that release 0.2.2 stored names the recipe of a home folder. It goes on with today's.
+    #[serde(default, rename = "defaults", skip_serializing)]
+    _recipe: IgnoredAny,
     trust_nodes: bool,
     share_hub_token: bool,
     timeout: Duration,
@@ -63,6 +67,7 @@ pub fn detach(
         source: source.to_owned(),
         name: name.to_owned(),
         options: *requested,
+        _recipe: IgnoredAny,
         trust_nodes: cluster.trust_nodes,
         share_hub_token: cluster.share_hub_token,
         timeout: cluster.timeout,
