@@ -430,7 +430,7 @@ pub fn decoded_input(model: &IntegerModel, decoding: Decoding) -> PublicInput {
 }
 
 #[test]
-fn proof_with_lists_of_format_4_matches_the_cpu_on_a_gpu() {
+fn proof_with_bounded_rows_matches_the_cpu_on_a_gpu() {
     let Some(gpu) = gpu() else { return };
     let mut model = toy::int16(&Int16Toy {
         layers: 1,
@@ -440,7 +440,7 @@ fn proof_with_lists_of_format_4_matches_the_cpu_on_a_gpu() {
     });
     set_code(&mut model.descriptor, 12, 1);
     let input = decoded_input(&model, penalised_decoding());
-    assert_eq!(lists::format(&input), Some(4));
+    assert_eq!(lists::format(&input), Some(7));
     let job = GroupedJob::new::<Blake2s>(model, input, &[2, 1]);
     let expected = job.prove::<Blake2s, _>(&[Simd::default()]);
     // The toy's low security is the last thing that the verifier checks.
