@@ -30,7 +30,7 @@ const RECOMMENDED = { temperature: 0.6, top_p: 0.95, top_k: 20, presence_penalty
 const REQUESTS = {
   plain: chat("talk"),
   sampled: chat("talk", { temperature: 0.7, seed: 1 }),
-  strictTool: { ...STRICT_TOOL, temperature: 0.7, top_p: 0.9, seed: 1 },
+  strictTool: { ...STRICT_TOOL, temperature: 0.7, top_k: 64, top_p: 0.9, seed: 1 },
   openSchema: chat("contact", format(object({ name: TEXT, email: TEXT, phone: TEXT }, { required: ["name"] }))),
   longJson: chat("count", { ...format({ type: "array", items: { type: "integer" } }), max_tokens: LONG_ANSWER }),
 };

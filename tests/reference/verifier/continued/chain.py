@@ -86,7 +86,7 @@ def join_answer(registration: Registration, chain: list[ChainEntry]) -> Sequence
     answer = last.text[last.answer_start :]
     # One proof of the whole answer has only one form, and so must its links.
     has_masks = any(sequence.masks for sequence in sequences)
-    needs_bounds = first.decoding.adjusted or first.decoding.grows or (first.decoding.top_k > 0 and has_masks)
+    needs_bounds = first.decoding.always_bounded or (first.decoding.top_k > 0 and has_masks)
     require(all(sequence.bounded == needs_bounds for sequence in sequences), "bounded rows do not suit the answer")
     require(not has_masks or [token.choice for token in tokens] == answer, "an answer with masks has a gap")
     return replace(first, prompt=last.text[: last.answer_start], completion=answer, tokens=tokens)

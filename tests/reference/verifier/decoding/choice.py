@@ -60,7 +60,8 @@ class Draw(NamedTuple):
 
 def check_choices(model: Model, sequence: Sequence) -> None:
     for index in range(len(sequence.candidates)):
-        require(draw(model, sequence, index).token == sequence.completion[index], "a token is not the one that its decoding gives")
+        drawn = draw(model, sequence, index)
+        require(drawn.token == sequence.completion[index], "a token is not the one that its decoding gives")
 
 
 def draw(model: Model, sequence: Sequence, index: int) -> Draw:

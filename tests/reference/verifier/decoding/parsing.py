@@ -27,7 +27,7 @@ def read_bounded(reader: Reader, model: Model, sequences: list[Sequence], count:
         decoding = sequence.decoding = read_decoding(reader, model)
         reader.require(decoding.top_k == 0 or sequence.sampling is not None, "a greedy completion has top-k")
         may_have_masks = bool(sequence.masks) or in_link  # they may lie in other links
-        reader.require(decoding.adjusted or decoding.grows or (decoding.top_k > 0 and may_have_masks), "a sequence needs no bounds")
+        reader.require(decoding.always_bounded or (decoding.top_k > 0 and may_have_masks), "a sequence needs no bounds")
         reader.require(not decoding.adjusted or model.logit_fraction_bits in range(25), "the model's logits cannot be adjusted")
         sequence.candidates = [read_candidates(reader, model, sequence, i) for i in range(len(sequence.completion))]
 
@@ -67,5 +67,5 @@ def read_candidates(reader: Reader, model: Model, sequence: Sequence, index: int
         logits[token] = reader.i32("logit", -MAX_LOGIT, MAX_LOGIT)
     reader.require(sequence.completion[index] in logits, "the served token is no candidate")
     spread = max(logits.values()) - min(logits.values())
-    reader.require(sequence.decoding.adjusted or sequence.decoding.grows or spread < 2**29, "the candidates' logits are too far apart")
+    reader.require(sequence.decoding.always_bounded or spread < 2**29, "the candidates' logits are too far apart")
     return logits

@@ -37,6 +37,10 @@ class Decoding:
     def grows(self) -> bool:
         return self.top_k > 100
 
+    @property
+    def always_bounded(self) -> bool:
+        return self.adjusted or self.grows
+
 
 @dataclass(frozen=True)
 class TokenList:
