@@ -88,7 +88,8 @@ class OpenAI(unittest.TestCase):
 
         result = {"role": "tool", "tool_call_id": call.id, "content": "Rain"}
         request["messages"] = [*MESSAGES, {"role": "assistant", "tool_calls": [call.to_dict()]}, result]
-        answer = CLIENT.chat.completions.create(max_tokens=4, extra_body={"prove": True}, **request)
+        request["max_tokens"] = 4
+        answer = CLIENT.chat.completions.create(extra_body={"prove": True}, **request)
         # One request is enough, unless the machine is so busy that the proof takes a minute.
         for _ in range(5):
             if CLIENT.get(f"/proofs/{answer.id}?wait=60", cast_to=object)["state"] == "proved":
