@@ -289,6 +289,7 @@ mod tests {
         assert_eq!(read(&masked).masks, [mask]);
 
         let top_p = decoding(DecodingOption::TopP).with_top_logprobs(Some(2));
+        let top_p = top_p.with_option(DecodingOption::TopK, 64.0).unwrap();
         let text = Prompt::to_score(&[7, 8, 9], Sequence::greedy(1, 2), &top_p, &[], false);
         let scored = EncodedRequest::lists(&text, 1..2, &[]).unwrap();
         let golden = r#"{"scored":{"prompt_tokens":1,"end":2,"sampling":{"temperature":3,"seed":4},"scoring":{"top_k":64,"top_p":500000,"top_logprobs":2,"done":1}}}"#;

@@ -64,7 +64,7 @@ fn the_encoding_is_the_specified_one_and_is_canonical() {
     let words = decoding.with_top_logprobs(Some(0)).to_words();
     let penalty = (-500_000i32).cast_unsigned();
     assert_eq!(words[..8], [1, 700, 9, 5, 1, 0, 3, 1]);
-    assert_eq!(words[8..], [1, 64, 3, 50_000, 6, penalty, 7, 1_000_000]);
+    assert_eq!(words[8..], [1, 32_768, 3, 50_000, 6, penalty, 7, 1_000_000]);
     for bit in 0..32 * words.len() {
         let mut changed = words.clone();
         changed[bit / 32] ^= 1 << (bit % 32);
