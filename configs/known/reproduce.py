@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tempfile
 import zipfile
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -15,20 +16,18 @@ HERE: Final = Path(__file__).resolve().parent
 IDS: Final = HERE / "ids.json"
 ARCHIVE: Final = HERE / "registrations.zip"
 LISTS: Final = HERE / "key_lists.txt"
-RECIPES: Final = {
-    "4107a5c": ("--trees", "separate", "--format", "2", "--basis", "original", "--precision", "standard", "--test-text", "full"),
-    "7ca264fa": ("--trees", "joint"),
-    "0.2.0": (),
-}
-"""The options that give each release's ids."""
-RELEASES: Final = tuple(RECIPES)
+RELEASES: Final = ("4107a5c", "7ca264fa", "0.2.0", "0.3.0")
+"""The releases that changed an id, oldest first."""
+RECIPES: Final = {"0.2.0": ()}
+"""The options that give a release's ids. Those before layer groups cannot be registered by the command."""
+POCKET_RECIPES: Final = {"0.2.0": ("--weights", "int8"), "0.3.0": ()}
 # The public files that registering computes. A verifier takes the others from the model's source.
 FILES: Final = ("registered.obr", "manifest.json", "fidelity.json", "sentence.json")
 # Larger presets take hours, so they are added only when they are named.
 MAX_ADDED_PARAMETERS: Final = 500_000_000
 # Ends the name of a preset's conversion to fine attention, which has an id but no files of its own.
 FINE_SUFFIX: Final = "-fine"
-# Only the answers of int16 decoders are padded, so an encoder and an int8 decoder have no key list.
+# An encoder's answers are not padded, so it has no key list. The demo's model needs no published one.
 WITHOUT_LIST: Final = ("minilm", "pocket")
 
 
@@ -85,12 +84,17 @@ def run(program: str, home: Path, arguments: list[str], group: str = "model") ->
     return output
 
 
+def recipes(preset: str) -> Mapping[str, tuple[str, ...]]:
+    """Return the options that give a preset the id of each release."""
+    return POCKET_RECIPES if preset == "pocket" else RECIPES
+
+
 def reproduce(program: str, home: Path, shipped: Shipped, preset: str, releases: list[str]) -> bool:
     """Register a preset as each release does, and add new ids. Return whether all shipped ones were reproduced."""
     expected = {entry.release: entry for entry in shipped.entries if entry.preset == preset}
     source = next((entry.source for entry in expected.values()), preset)
     # The built-in name would copy the shipped fidelity report, whereas its folder is measured.
-    arguments = [str(HERE.parent / "pocket"), "--weights", "int8"]
+    arguments = [str(HERE.parent / "pocket")]
     if preset != "pocket":
         try:
             fetched = run(program, home, ["fetch", source])
@@ -102,7 +106,7 @@ def reproduce(program: str, home: Path, shipped: Shipped, preset: str, releases:
     passed = True
     for release in releases:
         try:
-            model = run(program, home, ["register", *arguments, "--name", preset, "--replace", *RECIPES[release]])
+            model = run(program, home, ["register", *arguments, "--name", preset, "--replace", *recipes(preset)[release]])
         except RuntimeError as error:
             print(f"{'FAILED' if release in expected else 'left out'} {preset} {release}: {error}")
             passed &= release not in expected
@@ -138,7 +142,7 @@ def reproduce_list(program: str, home: Path, shipped: Shipped, entry: Entry) -> 
 
     A line of `key_lists.txt` has a model's id, its model key, and its list's file in hexadecimal.
     """
-    if not shipped.derives_lists or entry.release != RELEASES[-1] or entry.preset in WITHOUT_LIST:
+    if not shipped.derives_lists or entry.preset in WITHOUT_LIST:
         return True
     lines = LISTS.read_text().splitlines()
     is_shipped = any(other.startswith(entry.model_id) for other in lines)
@@ -171,7 +175,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("program", type=os.path.abspath, help="the path of the obelysk binary")
     parser.add_argument("presets", nargs="*", help="default: the shipped ones, and with --add all small ones")
-    parser.add_argument("--release", action="append", choices=RELEASES, help="only this release; can be repeated")
+    parser.add_argument("--release", action="append", choices=POCKET_RECIPES, help="only this release; can be repeated")
     parser.add_argument("--add", action="store_true", help="also register and store the ids that are missing")
     parser.add_argument("--avx2", action="store_true", help="hide AVX-512; needs cc, and cpuid_fault in /proc/cpuinfo")
     parser.add_argument("--lists", action="store_true", help="also derive the shipped key lists, and with --add new ones")
@@ -188,7 +192,8 @@ def main() -> int:
             addable = {*args.presets, *(preset["name"] for preset in listed if preset["parameters"] <= MAX_ADDED_PARAMETERS)}
         for preset in args.presets or sorted(presets | addable):
             known = [entry.release for entry in shipped.entries if entry.preset == preset]
-            releases = [release for release in args.release or RELEASES if preset in addable or release in known]
+            wanted = [release for release in recipes(preset) if release in (args.release or RELEASES)]
+            releases = [release for release in wanted if preset in addable or release in known]
             if releases:
                 with tempfile.TemporaryDirectory(dir=folder) as home:
                     passed &= reproduce(args.program, Path(home), shipped, preset, releases)

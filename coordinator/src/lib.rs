@@ -4,11 +4,12 @@
 //!
 //! [`core`] is the pure scheduler; [`blobs`] is the content-addressed store; [`consensus`] keeps
 //! the durable log; [`identity`] manages membership; [`server`] handles network I/O and timers.
-//! [`netem`] emulates a faulty network for tests and benchmarks. These are all independent of the
-//! proof system. [`checker`] checks proofs, and `onchain`, with the default feature `starknet`,
-//! submits them to a contract. Applications need only [`SdkExtension`].
+//! These are all independent of the proof system. [`checker`] checks proofs, and `onchain`, with the
+//! default feature `starknet`, submits them to a contract. Applications need only [`SdkExtension`].
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "tools")]
+pub mod bench;
 pub mod local_cluster;
 #[cfg(feature = "starknet")]
 pub mod onchain;
@@ -17,7 +18,6 @@ mod sdk_extension;
 pub use obelysk_coordinator_checker as checker;
 pub use obelysk_coordinator_core as core;
 pub use obelysk_coordinator_identity as identity;
-pub use obelysk_coordinator_netem as netem;
 pub use obelysk_coordinator_server as server;
 pub use obelysk_coordinator_server::{evidence, replica};
 
@@ -39,13 +39,6 @@ pub mod blobs {
     /// An alias of [`Lookup`].
     pub use obelysk_coordinator_blobs::Lookup as Asked;
     pub use obelysk_coordinator_blobs::*;
-}
-
-/// Aliases of the types in [`netem`].
-pub mod line {
-    pub use obelysk_coordinator_netem::{
-        Faults, PacketStats, TcpRelay as TcpLine, UdpRelay as Line,
-    };
 }
 
 pub use blobs::{BlobError, Blobs};

@@ -26,7 +26,6 @@ use obelysk_runtime::error::{ClusterError, Error, RequestError};
 use obelysk_runtime::host::Host;
 use obelysk_runtime::models::home::HomeFolder;
 use obelysk_runtime::proving::nodes::Nodes;
-#[doc(hidden)]
 pub use process::GpuOptions;
 use process::{Launcher, NodeKind, NodeProcess, ProductServer};
 use std::path::Path;
@@ -104,7 +103,6 @@ impl LocalCluster {
 
     /// Starts a node on each GPU, and waits until all have joined. They generate for the holder of
     /// [`Self::dialer`], and prove.
-    #[doc(hidden)]
     pub fn start_on_gpus(
         host: &dyn Host,
         program: &Path,
@@ -181,7 +179,6 @@ impl LocalCluster {
 
     /// Returns a dialer with which this process generates and scores. Its texts count as those of the
     /// jobs, so a proof can start from their hidden states.
-    #[doc(hidden)]
     pub fn dialer(&self) -> Result<Dialer, Error> {
         let handle = self.handle();
         let admin = handle.admissions().own_admin(handle.addresses().to_vec());
@@ -191,7 +188,6 @@ impl LocalCluster {
     }
 
     /// Completes when all node processes have ended, and none will be started.
-    #[doc(hidden)]
     pub async fn ended(&self) {
         let _ = self.has_nodes.clone().wait_until(|()| false).await;
     }

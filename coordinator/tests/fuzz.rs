@@ -14,16 +14,16 @@ use obelysk_coordinator::consensus::raft::wire;
 use obelysk_coordinator::core::{CostEstimates, JobId, Needs, Work};
 use obelysk_coordinator::identity::{Document, TokenRequest};
 use obelysk_coordinator::ledger::{AcceptedResult, Entry, Ledger, ProofUsage, SecretBytes};
-use obelysk_node::engine::{Checker as _, Engine as _, Pieces, WorkKind, WorkRequest};
+use obelysk_node::engine::{Checker as _, Engine as _, WorkKind, WorkRequest};
 use obelysk_node::identity::{Id, NodeKey};
 use obelysk_node::{ModelFolder, NodeBackend, NodeSuite, ProverEngine};
 use obelysk_protocol::circuit::encode::encode;
 use obelysk_protocol::wire::{BlobRef, HEADER_BYTES, MessageId};
-use obelysk_shard::registration::register;
+use obelysk_shard::registration::register_groups;
 use obelysk_test_support::sample;
 use std::path::PathBuf;
 use std::time::Duration;
-use targets::{AGGREGATED, DECODER, ENCODER, JobFixture, TARGETS};
+use targets::{ENCODER, GROUPED_DECODER, JobFixture, TARGETS};
 
 /// Maximum size of a seed. A fuzzer starts faster with small seeds.
 const MAX_SEED_BYTES: usize = 13 << 10;
@@ -115,10 +115,7 @@ fn write_seeds() {
     write_log_seeds();
     write_frame_seeds();
     write_proof_seeds();
-    write_aggregated_seeds();
-    for (model, name, fixture) in [(0, "encoder", &*ENCODER), (1, "decoder", &*DECODER)] {
-        write_job_seeds(model, name, fixture);
-    }
+    write_job_seeds(1, "decoder", &GROUPED_DECODER);
 }
 
 fn write_joining_seeds() {
@@ -421,53 +418,15 @@ fn length_prefixed(blobs: [&[u8]; 4]) -> Vec<u8> {
         .collect()
 }
 
-/// Writes the steps of an honest job in aggregated mode (mode 2). The answers of its last step
-/// belong to a proof that is never published.
-fn write_aggregated_seeds() {
-    for (number, step) in AGGREGATED.steps.iter().enumerate() {
-        let write_seed = |name: &str, head: [u8; 2], blobs: &[&[u8]]| {
-            let blobs = blobs
-                .iter()
-                .flat_map(|blob| [&(blob.len() as u32).to_le_bytes()[..], blob].concat());
-            let bytes: Vec<u8> = head.into_iter().chain(blobs).collect();
-            if bytes.len() <= MAX_SEED_BYTES {
-                write_seed_file("aggregated", &format!("{name}-{number}"), &bytes);
-            } else {
-                println!("{name}-{number} has {} bytes: left out", bytes.len());
-            }
-        };
-        write_seed_file(
-            "aggregated",
-            &format!("record-{number}"),
-            &[&[0, 0], &step.record[..]].concat(),
-        );
-        write_seed(
-            "check",
-            [1, 1],
-            &[&step.record, &step.before[1], &step.parts[1]],
-        );
-        let join_seed_name = if number + 1 == AGGREGATED.steps.len() {
-            "refused-join"
-        } else {
-            "join"
-        };
-        let parts: Vec<&[u8]> = [&step.record]
-            .into_iter()
-            .chain(&step.parts)
-            .map(Vec::as_slice)
-            .collect();
-        write_seed(join_seed_name, [2, 0], &parts);
-    }
-}
-
 /// Runs a job as nodes do, and writes each result together with the other inputs of its check.
 fn write_job_seeds(model: u8, name: &str, fixture: &JobFixture) {
     let folder = tempfile::tempdir().expect("a folder");
     fixture.model.save(folder.path(), None).expect("saved");
     let security = fixture.registered.security;
-    let registered = register::<NodeSuite, _>(
+    let registered = register_groups::<NodeSuite, _>(
         &NodeBackend::default(),
         &fixture.model,
+        &fixture.registered.groups(),
         security,
         [7; 32],
         folder.path(),
@@ -496,7 +455,7 @@ fn write_job_seeds(model: u8, name: &str, fixture: &JobFixture) {
     };
     let write_seed = |kind: u8, segment: usize, blobs: [&[u8]; 4]| {
         let bytes = [&[model, kind, segment as u8][..], &length_prefixed(blobs)].concat();
-        let kind_name = ["forward", "commit", "prove", "open", "refused-finish"][usize::from(kind)];
+        let kind_name = ["forward", "commit", "prove", "refused-finish"][usize::from(kind.min(3))];
         if bytes.len() <= MAX_SEED_BYTES {
             write_seed_file("results", &format!("{kind_name}-{name}-{segment}"), &bytes);
         } else {
@@ -543,20 +502,14 @@ fn write_job_seeds(model: u8, name: &str, fixture: &JobFixture) {
         );
     }
     let slices: Vec<&[u8]> = commits.iter().map(Vec::as_slice).collect();
-    let challenge = fixture.checker.challenge(&spec, &slices).expect("drawn");
+    let job = fixture.checker.job(&spec).expect("known");
+    let challenge = job.challenge(&slices).expect("drawn");
     let mut claims = Vec::new();
-    let mut opens = Vec::new();
     for segment in 0..fixture.segments() {
         claims.push(run(
             WorkKind::Prove,
             segment,
             &[&hidden_states[segment]],
-            &challenge,
-        ));
-        opens.push(run(
-            WorkKind::Open,
-            segment,
-            &[&hidden_states[segment], &claims[segment]],
             &challenge,
         ));
         write_seed(
@@ -569,29 +522,11 @@ fn write_job_seeds(model: u8, name: &str, fixture: &JobFixture) {
                 &claims[segment],
             ],
         );
-        write_seed(
-            3,
-            segment,
-            [
-                &hidden_states[segment],
-                &claims[segment],
-                &challenge,
-                &opens[segment],
-            ],
-        );
     }
-    write_seed(4, 0, [&commits[0], &claims[0], &challenge, &opens[0]]);
-    let [proves, opens] =
-        [&claims, &opens].map(|blobs| blobs.iter().map(Vec::as_slice).collect::<Vec<_>>());
-    let pieces = Pieces {
-        commits: &slices,
-        challenge: &challenge,
-        proves: &proves,
-        opens: &opens,
-    };
-    let weak_security_error = fixture
-        .checker
-        .finish(&spec, pieces)
+    write_seed(4, 0, [&commits[0], &claims[0], &challenge, &[]]);
+    let pieces: Vec<&[u8]> = claims.iter().map(Vec::as_slice).collect();
+    let weak_security_error = job
+        .assemble(&challenge, &pieces)
         .expect_err("a weak model's proof is never published")
         .to_string();
     assert!(
@@ -609,11 +544,4 @@ fn write_job_seeds(model: u8, name: &str, fixture: &JobFixture) {
         &format!("commit-{name}"),
         &[&[2], &commits[0][..]].concat(),
     );
-    if name == "encoder" {
-        write_seed_file(
-            "jobs",
-            "commit-head",
-            &[&[3], &commits[fixture.segments() - 1][..]].concat(),
-        );
-    }
 }

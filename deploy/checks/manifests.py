@@ -86,7 +86,7 @@ def upgrade_order(manifests: Manifests) -> Iterator[str]:
     if manifests.spec("StatefulSet")["updateStrategy"]["type"] != "RollingUpdate":
         yield "`kubectl apply` must restart the coordinators, because new nodes wait for them"
     waiting = manifests.spec("Deployment")["template"]["spec"].get("initContainers", [])
-    if not any("obelysk token check" in container["args"][0] for container in waiting):
+    if not any("obelysk cluster token check" in container["args"][0] for container in waiting):
         yield "new nodes must wait for the coordinators"
     if not manifests.may_connect(COORDINATOR, "TCP", 6443):
         yield "the coordinator's pod must reach the API server, to store the join token"

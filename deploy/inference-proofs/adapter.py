@@ -94,11 +94,6 @@ class Configuration:
         return {"OBELYSK_WEIGHTS": visibility, "OBELYSK_SECURITY": str(self.security), "OBELYSK_DEVICE": self.device}
 
     @property
-    def trees(self) -> str:
-        """The Merkle trees of the registration. Joint trees give the smallest proofs."""
-        return "separate" if self.hidden else "joint"
-
-    @property
     def mode(self) -> int:
         """The proof mode with the smallest proofs."""
         return 2
@@ -106,7 +101,7 @@ class Configuration:
     def register_options(self) -> list[str]:
         """Returns the options of `obelysk model register`."""
         level = [] if self.security == SECURITY_LEVELS[0] else ["--security", str(self.security)]
-        return [*(["--hidden"] if self.hidden else []), "--trees", self.trees, *level, "--device", self.device]
+        return [*(["--hidden"] if self.hidden else []), "--for", "small-proofs", *level, "--device", self.device]
 
     def prove_options(self) -> list[str]:
         """Returns the options of `obelysk prove`."""

@@ -201,7 +201,7 @@ def check_run(harness: Harness, models: Path, prompts: list[list[int]], sessions
     ids, expected = {claim.commitment.id for claim in claims}, sessions if harness.configuration.hidden else 1
     require(len(ids) == expected, f"{sessions} sessions have {len(ids)} commitments; expected {expected}")
     logged = [json.loads(line)["argv"] for line in (io / "commands.jsonl").read_text(encoding="utf-8").splitlines()]
-    for option in (["--trees", harness.configuration.trees], ["--mode", str(harness.configuration.mode)]):
+    for option in (["--for", "small-proofs"], ["--mode", str(harness.configuration.mode)]):
         require(any(argv[at : at + 2] == option for argv in logged for at in range(len(argv))), f"no logged command has {option}")
     return claims
 

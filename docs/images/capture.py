@@ -1,4 +1,4 @@
-"""Captures `obelysk top` during a proof on a loopback cluster, as top.svg beside this script.
+"""Captures `obelysk cluster top` during a proof on a loopback cluster, as top.svg beside this script.
 
 Usage: python3 docs/images/capture.py OBELYSK [SOURCE]
 
@@ -55,13 +55,13 @@ def record(program: Path, source: str, stack: ExitStack) -> list[str]:
     assert coordinator.stdout
     address = json.loads(coordinator.stdout.readline())["address"]
     run(program, "model", "push", "smollm2")
-    token = json.loads(run(program, "token", "create", "--uses", str(NODES), "--json"))["token"]
+    token = json.loads(run(program, "cluster", "token", "create", "--uses", str(NODES), "--json"))["token"]
     for number in range(1, NODES + 1):
         name = f"node-{number}"
         start("--home", home / name, "node", "join", token, "--name", name, "--threads", "1", "--share-memory", str(NODES))
 
     tmux = ["tmux", "-u", "-S", f"{home}/tmux"]
-    run(*tmux, "new-session", "-d", "-x", str(COLUMNS), "-y", str(ROWS), program, "top")
+    run(*tmux, "new-session", "-d", "-x", str(COLUMNS), "-y", str(ROWS), program, "cluster", "top")
     stack.callback(run, *tmux, "kill-session")
     while run(*tmux, "capture-pane", "-p").count("on disk") < NODES:
         pause()

@@ -8,9 +8,10 @@ use crate::model_folder::{ModelFolder, REGISTERED_FILE};
 use crate::{NodeBackend, NodeSuite};
 use obelysk_model::IntegerModel;
 use obelysk_model::toy::{self, Prng, Shape};
-use obelysk_protocol::verifier::proof::MODE_FORKED;
+use obelysk_protocol::verifier::groups::Groups;
+use obelysk_protocol::verifier::proof::MODE_AGGREGATED;
 use obelysk_protocol::verifier::registered::SecurityParams;
-use obelysk_shard::registration::register;
+use obelysk_shard::registration::register_groups;
 use std::path::{Path, PathBuf};
 
 /// One layer, wide enough that the layer, and not its lookup tables, dominates the work.
@@ -35,7 +36,11 @@ const SECURITY: SecurityParams = SecurityParams {
     g_seed: 3,
     g_fold: 2,
     g_query: 4,
-};
+    ..SecurityParams::standard(1)
+}
+.joint();
+/// The segments in each layer group: the embedding, and the layer with the head.
+const GROUP_SIZES: [usize; 2] = [1, 2];
 /// Number of tokens in a calibration job.
 const TOKENS: usize = 32;
 
@@ -61,7 +66,7 @@ pub fn spec(model: [u8; 32], number: u64) -> JobSpec {
         .collect();
     JobSpec {
         model,
-        mode: MODE_FORKED,
+        mode: MODE_AGGREGATED,
         ids,
         sequences: Vec::new(),
         permit: None,
@@ -83,9 +88,10 @@ pub fn open_or_create(folder: &Path) -> Result<ModelFolder, String> {
     };
     let expected = model().descriptor;
     let open_existing = || {
-        ModelFolder::open::<NodeSuite>(folder)
-            .ok()
-            .filter(|found| found.registered.descriptor == expected)
+        ModelFolder::open::<NodeSuite>(folder).ok().filter(|found| {
+            found.registered.descriptor == expected
+                && found.registered.groups().count() == GROUP_SIZES.len()
+        })
     };
     if let Some(found) = open_existing() {
         return Ok(found);
@@ -121,9 +127,11 @@ fn staging_path(folder: &Path) -> PathBuf {
 fn save_and_register(folder: &Path) -> Result<(), Box<dyn std::error::Error>> {
     let model = model();
     model.save(folder, None)?;
-    let registered = register::<NodeSuite, _>(
+    let groups = Groups::from_sizes(GROUP_SIZES).ok_or("the groups are invalid")?;
+    let registered = register_groups::<NodeSuite, _>(
         &NodeBackend::default(),
         &model,
+        &groups,
         SECURITY,
         [0; 32],
         folder,

@@ -13,7 +13,6 @@ use crate::preempt::Cloud;
 use crate::resources::UNLIMITED;
 
 /// The device that stands for the machine's usable GPUs, or its CPU if there are none.
-#[doc(hidden)]
 pub const AUTO_DEVICE: &str = "auto";
 
 /// Settings of a node process.
@@ -100,7 +99,6 @@ pub struct NodeSettings {
     pub sharers: u32,
     /// The secret with which the nodes of this machine share one use of a token. It cannot be set in
     /// the file.
-    #[doc(hidden)]
     #[serde(skip)]
     pub machine: Option<MachineSecret>,
 }

@@ -396,7 +396,7 @@ impl<'a> MonotonicProgress<'a> {
 pub(crate) mod tests {
     use super::*;
     use crate::{NodeSuite, WorkKind};
-    use obelysk_cuda::host::{Host, UNOPTIMISED};
+    use obelysk_test_gpu::host::Host;
     use std::cell::RefCell;
     use std::path::Path;
 
@@ -539,8 +539,7 @@ pub(crate) mod tests {
             "sum = 0x12345678u;",
         );
         assert_ne!(faulty, sound);
-        let Some(device) = emulated_device(temp_dir.path(), &[UNOPTIMISED, &faulty].concat())
-        else {
+        let Some(device) = emulated_device(temp_dir.path(), &faulty) else {
             return;
         };
         let item = request(&model, WorkKind::Forward, 0);

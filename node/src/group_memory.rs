@@ -6,7 +6,7 @@ use obelysk_model::cuts::{LinkModel, LinkSize};
 use obelysk_model::validate::{DEFAULT_RATE, ResourceEstimate};
 use obelysk_protocol::circuit::continued::{layers_with_state, state_cells};
 use obelysk_protocol::field::QM31;
-use obelysk_protocol::verifier::groups::{Group, ProofLayout};
+use obelysk_protocol::verifier::groups::Group;
 use obelysk_protocol::verifier::registered::Registered;
 use std::ops::Range;
 
@@ -24,7 +24,7 @@ pub fn peak_bytes(
     tokens: usize,
     segment_bytes: &dyn Fn(usize) -> u64,
 ) -> Vec<u64> {
-    let layout = ProofLayout::for_tokens(model, tokens);
+    let layout = model.layout(tokens);
     let merged_bytes = if layout.spans().any(|span| span.len() > 1) {
         merged_layer_bytes(model, tokens)
     } else {
@@ -54,13 +54,9 @@ pub fn largest_item_bytes(model: &Registered, tokens: usize, segment_bytes: u64)
 
 /// Returns the memory that a link of a continued proof needs for its largest segment, and for the
 /// state of its largest group and the parent's. It is 0 for another job.
-#[doc(hidden)]
 #[must_use]
 pub fn link_bytes(model: &Registered, job: &GroupJobSpec) -> u64 {
-    let link_model = job
-        .link
-        .as_ref()
-        .and_then(|_| LinkModel::new(&model.into()).ok());
+    let link_model = job.link.as_ref().and_then(|_| LinkModel::new(model).ok());
     let Some((decoder, link_model)) = model.descriptor.int16().zip(link_model) else {
         return 0;
     };

@@ -11,7 +11,6 @@
 pub mod calibration;
 pub mod config;
 pub mod device;
-mod earlier_formats;
 pub mod group_memory;
 mod heartbeat;
 pub mod metrics;
@@ -20,7 +19,6 @@ pub mod out_of_memory;
 pub mod preempt;
 mod process;
 pub mod prover_engine;
-#[doc(hidden)]
 pub mod registration;
 pub mod resources;
 mod stages;
@@ -29,11 +27,9 @@ pub mod worker;
 
 pub use config::NodeSettings;
 pub use device::{DeviceChoice, DeviceEngine};
-pub use earlier_formats::{aggregated_bytes, joint_trees};
 pub use model_folder::{ModelFolder, ModelFolderError};
 pub use obelysk_net::engine::{
-    CheckError, Checker, Engine, EngineError, JoinOutcome, Pieces, Trial, Verdict, WorkKind,
-    WorkOutput, WorkRequest,
+    CheckError, Checker, Engine, EngineError, Trial, Verdict, WorkKind, WorkOutput, WorkRequest,
 };
 pub use obelysk_net::error::NodeError;
 pub use obelysk_net::identity::{IdentityStore, Token};
@@ -41,15 +37,12 @@ pub use obelysk_net::{
     CoordinatorAddress, address, engine, error, identity, models, scrape, trace, traffic,
     transport, usage,
 };
-#[doc(hidden)]
 pub use obelysk_net::{backoff, service, watch};
-#[doc(hidden)]
 pub use obelysk_runtime::compression::plan::plan as plan_compression;
 #[doc(inline)]
 pub use obelysk_runtime::models::model_folder;
 #[doc(inline)]
 pub use obelysk_runtime::proving::{admission, hidden, job_bytes, local_prover};
-#[doc(hidden)]
 pub use obelysk_runtime::proving::{estimate, group_job};
 #[doc(inline)]
 pub use obelysk_runtime::register::encoder::Encoder;

@@ -10,7 +10,6 @@
 //! joint trees, the weights must match the segment's registered digest, and a marker records that.
 //! With layer groups, the check is made when the group's tree is built.
 
-mod earlier_formats;
 mod files;
 mod groups;
 mod merge;
@@ -20,6 +19,7 @@ mod placement;
 mod sharing;
 mod sources;
 mod space;
+pub(crate) mod ungrouped;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -601,13 +601,13 @@ impl ModelCache {
         .await
     }
 
-    /// Returns the size of the model's largest segment or layer group, plus the shared files of all
+    /// Returns the size of the model's largest layer group, plus the shared files of all
     /// models.
     fn required_bytes(&self, cached_model: &CachedModel) -> u64 {
         let segments = cached_model.manifest.files.iter();
         let mut item_bytes = BTreeMap::<usize, u64>::new();
         for segment in segments.filter_map(ModelFile::segment) {
-            let item = cached_model.group_of(segment).unwrap_or(segment as usize);
+            let item = cached_model.group_of(segment).unwrap_or(0);
             let segment_bytes = cached_model.segment_bytes(segment, self.codewords);
             let bytes = item_bytes.entry(item).or_default();
             *bytes = bytes.saturating_add(segment_bytes.unwrap_or(0));

@@ -1,13 +1,12 @@
 //! The [`Engine`] that proves. It holds the loaded models and the caches, and passes each work item
-//! to the code for its model's format: `groups`, or else `earlier_formats`. Inputs and results are
-//! encoded as in [`crate::job_bytes`].
+//! to `groups`. Inputs and results are encoded as in [`crate::job_bytes`].
 //!
 //! Every work item is self-contained. Committed values are cached until they are proved, so the
 //! node that committed to a layer group can prove it without committing again. Values that were
 //! evicted, or committed on another node, are recomputed with identical results. Only the link of a
 //! continued proof may rely on what a node has retained, as `links` describes.
 
-pub(crate) mod errors;
+mod errors;
 mod gpu_memory;
 mod group_cache;
 mod groups;
@@ -15,12 +14,11 @@ mod host_caches;
 mod limits;
 mod links;
 mod state_cache;
+mod ungrouped;
 
-#[doc(hidden)]
 pub use limits::largest_item_for_size;
 pub use limits::{CacheLimits, largest_item_of};
 
-use crate::earlier_formats::SegmentCaches;
 use crate::engine::{Engine, EngineError, WorkOutput, WorkRequest};
 use crate::local_prover::TILE_MEMORY_DIVISOR;
 use crate::model_folder::ModelFolder;
@@ -52,8 +50,6 @@ const MAX_LOADED_MODELS: usize = 2;
 const MAX_ESTIMATES: usize = 4;
 /// Device memory divided by this number caches committed values.
 const COMMITTED_MEMORY_DIVISOR: usize = 3;
-/// Device memory divided by this number caches the state between aggregated steps.
-const AGGREGATED_MEMORY_DIVISOR: usize = 8;
 /// Memory for finished pieces of layer groups: those of a whole proof of a large model.
 const PIECE_CACHE_BYTES: usize = 32 << 20;
 
@@ -73,7 +69,6 @@ pub(crate) struct Caches<B: Backend> {
     states: StateCache<RetainedState>,
     /// The latest results of prove items of layer groups.
     pieces: BoundedCache<Vec<u8>>,
-    pub(crate) segments: SegmentCaches<B>,
     /// Number of times that values were computed and committed to.
     pub(crate) commit_count: AtomicU64,
 }
@@ -88,7 +83,6 @@ impl<B: Backend> Caches<B> {
             watcher: Once::new(),
             states: StateCache::new(CacheMemory::of_process(), limits.state_bytes()),
             pieces: BoundedCache::new(PIECE_CACHE_BYTES),
-            segments: SegmentCaches::new(limits),
             commit_count: AtomicU64::new(0),
         })
     }
@@ -165,7 +159,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     }
 
     /// Returns how often this engine, and those created by [`for_suite`](Self::for_suite),
-    /// committed to a layer group, or to a segment of public weights. With enough memory that is
+    /// committed to a layer group. With enough memory that is
     /// once for each in a job.
     #[must_use]
     pub fn commit_count(&self) -> u64 {
@@ -179,32 +173,20 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         self
     }
 
-    /// Divides `bytes` of device memory: a third for committed values, an eighth for the state
-    /// between aggregated steps, and a quarter for weight tiles. The rest is for the running item.
+    /// Divides `bytes` of device memory: a third for committed values, and a quarter for weight
+    /// tiles. The rest is for the running item.
     #[must_use]
-    pub fn with_device_memory(self, bytes: usize) -> Self {
-        self.with_device_caches(bytes, bytes)
-    }
-
-    /// Committed values and tiles are spread over the whole group. Joint states and the segments of
-    /// hidden weights are on its first GPU.
-    fn with_device_caches(mut self, group_bytes: usize, first_gpu_bytes: usize) -> Self {
+    pub fn with_device_memory(mut self, bytes: usize) -> Self {
         self.limits = self
             .limits
-            .with_committed_bytes(group_bytes / COMMITTED_MEMORY_DIVISOR)
-            .with_aggregated_bytes(first_gpu_bytes / AGGREGATED_MEMORY_DIVISOR);
+            .with_committed_bytes(bytes / COMMITTED_MEMORY_DIVISOR);
         self.caches = Caches::new(&self.limits);
-        self.caches
-            .segments
-            .committed_hidden
-            .set_limit(first_gpu_bytes / COMMITTED_MEMORY_DIVISOR);
-        self.tile_bytes = Some(group_bytes / TILE_MEMORY_DIVISOR);
+        self.tile_bytes = Some(bytes / TILE_MEMORY_DIVISOR);
         self
     }
 
     /// Drops all values cached in the backend's memory. They are recomputed when needed.
     pub fn forget_values(&self) {
-        self.caches.segments.clear();
         self.caches.groups.clear();
         self.caches.pieces.clear();
         self.loaded_models
@@ -318,7 +300,6 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         let limit_bytes = gpu.unwrap_or(host).committed_bytes;
         // Waiting groups leave half to the running item, because their jobs may have ended.
         let waiting_bytes = self.caches.groups.limit_witnesses(limit_bytes / 2);
-        self.limit_segments(limit_bytes.saturating_sub(waiting_bytes));
         WitnessBudget {
             limit_bytes,
             waiting_bytes,
@@ -352,15 +333,6 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
             });
         }
         host
-    }
-
-    /// Limits the committed segments of earlier formats.
-    fn limit_segments(&self, bytes: usize) {
-        let segments = &self.caches.segments;
-        segments.committed.set_limit(bytes);
-        let first_gpu_bytes = self.hidden_backend.own_memory().unwrap_or(usize::MAX);
-        let hidden_bytes = bytes.min(first_gpu_bytes / COMMITTED_MEMORY_DIVISOR);
-        segments.committed_hidden.set_limit(hidden_bytes);
     }
 
     /// Returns the memory needed by a job's largest item. Warns once for each job that may not fit
@@ -418,12 +390,8 @@ impl<S: HashSuite, B: Backend + 'static> Engine for ProverEngine<S, B> {
         // Progress is in permille, and the first 100 are for loading the model.
         progress(100);
         let outcome = crate::out_of_memory::catch(|| {
-            if model.registered.is_grouped() {
-                self.watch_memory();
-                self.run_group(&model, request, inputs, progress)
-            } else {
-                self.run_segment(&model, request, inputs, progress)
-            }
+            self.watch_memory();
+            self.run_group(&model, request, inputs, progress)
         });
         let outcome = outcome.unwrap_or_else(|| Err(EngineError::out_of_memory()));
         if outcome.as_ref().is_err_and(EngineError::is_out_of_memory) {

@@ -16,9 +16,9 @@ use obelysk_shard::codeword_cache::CodewordCache;
 use obelysk_shard::prover::group_tree::GroupTree;
 use obelysk_shard::registration::Codewords;
 
-use crate::earlier_formats::committed_file_bytes;
 use crate::group_memory::largest_item_bytes;
 use crate::machine::MemoryBudget;
+use crate::model_cache::ungrouped::committed_file_bytes;
 
 /// The default of `fetch_models_bytes`, with which only the disk limits the model cache.
 pub const UNLIMITED: u64 = u64::MAX;
@@ -120,7 +120,6 @@ pub fn node_memory_needed(model: &Registered, tokens: usize) -> Result<u64, Buil
 ///
 /// # Errors
 /// As [`node_memory_needed`].
-#[doc(hidden)]
 pub fn node_memory_for_size(model: &Registered, size: ProofSize) -> Result<u64, BuildError> {
     let descriptor = &model.descriptor;
     let layers = descriptor.layer_count() as u64;

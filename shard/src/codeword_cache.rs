@@ -19,7 +19,6 @@ use obelysk_model::WeightSource;
 use obelysk_model::machine::{CODEWORD_FOLDER, CODEWORD_PREFIX, DiskBudget};
 use obelysk_protocol::field::{M31, P, signed};
 use obelysk_protocol::transcript::Blake2s;
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::joint;
 use obelysk_protocol::verifier::registered::Registered;
 use std::collections::BTreeMap;
@@ -39,7 +38,7 @@ const WRITE_BYTES: usize = 256 << 10;
 
 /// The cached codewords of one model.
 pub struct CodewordCache<'a> {
-    registration: Registration<'a>,
+    registration: &'a Registered,
     code: CodeShape,
     folder: PathBuf,
 }
@@ -70,9 +69,8 @@ impl<'a> CodewordCache<'a> {
     /// groups, with hidden weights, or with Poseidon, which is too slow for checking the symbols.
     #[must_use]
     pub fn new(registered: &'a Registered, dir: &Path) -> Option<Self> {
-        let registration = Registration::from(registered);
-        registration.has_default_commitments().then(|| Self {
-            registration,
+        registered.has_default_commitments().then(|| Self {
+            registration: registered,
             code: code_shape(&registered.descriptor),
             folder: dir.join(CODEWORD_FOLDER),
         })
@@ -87,7 +85,7 @@ impl<'a> CodewordCache<'a> {
     /// Returns the size of the full cache.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        let groups = 0..self.registration.groups().len();
+        let groups = 0..self.registration.groups().count();
         groups.map(|group| self.file_bytes(group)).sum()
     }
 
@@ -101,7 +99,7 @@ impl<'a> CodewordCache<'a> {
 
     /// Returns the groups that have no complete file.
     pub fn missing_groups(&self) -> impl Iterator<Item = usize> {
-        (0..self.registration.groups().len()).filter(|&group| self.is_missing(group))
+        (0..self.registration.groups().count()).filter(|&group| self.is_missing(group))
     }
 
     /// Makes room for as many of these groups as the budget allows, and returns those.
@@ -176,11 +174,11 @@ impl<'a> CodewordCache<'a> {
     }
 
     fn segments(&self, group: usize) -> Range<usize> {
-        self.registration.groups()[group].segments()
+        self.registration.group_segments(group)
     }
 
     fn rows(&self, segments: Range<usize>) -> usize {
-        weight_rows(self.registration.descriptor(), segments)
+        weight_rows(&self.registration.descriptor, segments)
             .iter()
             .sum()
     }
@@ -215,7 +213,7 @@ impl<'a> CodewordCache<'a> {
         let mut stripe = Vec::new();
         for segment in self.segments(group) {
             let weights = model.segment(segment).map_err(io::Error::other)?;
-            let stack = weight_stack(self.registration.descriptor(), &weights.matrices);
+            let stack = weight_stack(&self.registration.descriptor, &weights.matrices);
             let rows = self.rows(segment..segment + 1);
             if stack.bytes.len() != stack.digits * rows * row_len {
                 return Err(io::Error::other("the weights are not the registered ones"));

@@ -47,7 +47,7 @@ pub fn prove_chain<S: HashSuite, B: Backend>(
     progress: &Progress<'_>,
 ) -> Result<ProvedChain, JobError> {
     let model = devices.first().ok_or(JobError::Place)?.model;
-    let registration = model.registration();
+    let registration = &model.registered;
     check_model(&registration)?;
     let inherited = links.first().map_or(0, |rows| rows.start);
     let parent = parent.filter(|_| inherited > 0);
@@ -73,7 +73,7 @@ pub fn prove_chain<S: HashSuite, B: Backend>(
             input: &input,
             prefix: Some(&prefix),
         };
-        check_text(registration.descriptor(), text)?;
+        check_text(&registration.descriptor, text)?;
     }
     let mut proof = Vec::new();
     let mut phases = Phases::default();
@@ -81,13 +81,13 @@ pub fn prove_chain<S: HashSuite, B: Backend>(
     for rows in links {
         let (input, prefix) = answer.link(rows.clone());
         let parent = state.as_ref().or(parent);
-        let is_hybrid = registration.descriptor().is_hybrid();
+        let is_hybrid = registration.descriptor.is_hybrid();
         let prompt_slot = is_hybrid.then(|| delta::prompt_slot(prefix.answer_start()));
         let link = LinkRun::after(&registration, prefix, parent);
         let (bytes, own_phases) = prove_link(devices, &input, &link, progress)?;
         proof.extend(bytes);
         phases.extend(&own_phases);
-        let groups = 0..registration.groups().len();
+        let groups = 0..registration.groups().count();
         let groups = groups.map(|group| link.own_state(&registration, group));
         let ids = &answer.ids()[..rows.end];
         state = Some(TextState::new(model.id, ids, prompt_slot, groups.collect()));

@@ -46,24 +46,21 @@ use obelysk_protocol::circuit::{Circuit, LayerForm, PublicInput, segment_count};
 use obelysk_protocol::field::{FieldExpOps as _, M31, QM31, ZERO};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
-use obelysk_protocol::verifier::Registration;
-use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
     ForkSeeds, LazyStatement, SegmentBoundaries, StatementView, segment_fork,
 };
 use obelysk_protocol::verifier::boundary::{input_for_span, segment_before};
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
-use obelysk_protocol::verifier::hiding::{
-    self, BatchedPads, PadsProof, add_mask_column, shared_pads,
-};
-use obelysk_protocol::verifier::line as lines;
+use obelysk_protocol::verifier::hiding::{self, PadsProof, add_mask_column, shared_pads};
 use obelysk_protocol::verifier::opening::{
     BatchedSegment, Claim, FRESH_ROWS, MaskedClaims, OpeningError, OpeningParams, OpeningProof,
 };
+use obelysk_protocol::verifier::parsed::BatchedPads;
 use obelysk_protocol::verifier::proof::{Proof, SegmentProof};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::seed::input_digest;
 use obelysk_protocol::verifier::segment::ClaimsProof;
+use obelysk_protocol::verifier::{VerifyError, line as lines};
 use std::path::Path;
 
 /// A prover for one model with hidden weights: the backend, the model, and the secret from which
@@ -268,7 +265,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     ) -> MaskedSegment<B> {
         let code = code_shape(&self.registered.descriptor);
         let mask_column = circuit.columns.len();
-        let circuit = add_mask_column(&self.registered.into(), circuit);
+        let circuit = add_mask_column(self.registered, circuit);
         let pads = random[1]
             .as_chunks::<4>()
             .0
@@ -310,7 +307,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     ) -> CommittedValues<B> {
         let code = code_shape(&self.registered.descriptor);
         let masks = Some(self.masks(key.clone()));
-        match PipelineSettings::of(&self.registered.into()).own_tree {
+        match PipelineSettings::of(self.registered).own_tree {
             None => CommittedValues::in_joint_tree(code, stacked, rows, masks),
             Some(_) => CommittedValues::with_masks::<S>(self.backend, code, stacked, rows, masks),
         }
@@ -330,10 +327,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
             padded_boundary::<S>(registered, statement, seed, boundary, state, &mut pads)
         };
         (
-            masked_boundary(
-                segment_before(&registered.into(), segment),
-                &committed.input_state,
-            ),
+            masked_boundary(segment_before(registered, segment), &committed.input_state),
             masked_boundary(segment, &committed.output_state),
         )
     }
@@ -371,7 +365,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     ) -> Result<Fork<T>, JobError> {
         let ForkSeeds { seed, start, .. } = &seeds;
         let backend = self.backend;
-        let registration = &Registration::from(self.registered);
+        let registration = self.registered;
         let pads = &committed.pads[..];
         let circuit = statement.circuit(self.registered, segment)?;
         let boundary_values = self.boundaries::<S>(statement, seed, segment, committed);
@@ -388,7 +382,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         let first_private_pad = shared_pads(&padded_input) as usize;
         let fork = || {
             segment_fork::<S>(start, statement, segment)
-                .with_stretching(registration.params().is_stretched)
+                .with_stretching(registration.security.is_stretched)
         };
 
         // Prove the claims, masking every value sent with a pad.
@@ -550,8 +544,8 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         mode: u8,
         job_key: &Key,
     ) -> Result<ProofKeys, VerifyError> {
-        let registration = &Registration::from(self.registered);
-        let statement = LazyStatement::checked::<S>(registration, input.clone(), mode)?;
+        let registration = self.registered;
+        let statement = LazyStatement::new::<S>(registration, input.clone(), mode)?;
         let digest = input_digest::<S>(registration, &statement);
         Ok(ProofKeys::from_job_key(job_key, &digest))
     }

@@ -22,14 +22,13 @@ mod span;
 mod values;
 mod weight_oracle;
 
-pub use crate::earlier_formats::segment::{
+pub use crate::ungrouped::segment::{
     answer_queries, commit, commit_with_callback, open_claims, open_with_seeds, prove,
     prove_with_seeds, reduce_claims, reduce_with_seeds,
 };
 pub use committed::{CachedSegment, Committed};
 pub(crate) use early_start::{EarlyStart, start_early};
 pub(crate) use link::JobInput;
-#[doc(hidden)]
 pub use link::LinkRun;
 pub(crate) use memo::WitnessMemo;
 pub use opening::Reduction;
@@ -43,8 +42,6 @@ pub use values::hidden_after;
 pub(crate) use values::job_hidden_after;
 
 use crate::codeword_cache::{CodewordCache, WeightSymbols};
-use crate::earlier_formats::int8_decoder;
-use crate::earlier_formats::segment::OwnTree;
 use crate::group::histogram::CommittedHistogram;
 use crate::hidden_state::state_len;
 use crate::kernels::CommitKernels;
@@ -58,6 +55,8 @@ use crate::prover::group_tree::{GroupTree, QueryPositions};
 use crate::prover::histogram::HistogramProver;
 use crate::prover::segment;
 use crate::registration::{RegisterError, code_shape, open_group_tree};
+use crate::ungrouped::int8_decoder;
+use crate::ungrouped::segment::OwnTree;
 use crate::witness::WitnessError;
 use boundary::BoundaryValues;
 use circuits::PrebuiltCircuits;
@@ -76,7 +75,6 @@ use obelysk_protocol::circuit::input::CheckedRow;
 use obelysk_protocol::circuit::{BuildError, PublicInput, Segments, segment_count};
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Transcript};
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{ForkSeeds, SegmentBoundaries, StatementView};
 use obelysk_protocol::verifier::boundary::input_for_span;
@@ -227,12 +225,6 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
             prebuilt: Mutex::default(),
             suite,
         }
-    }
-
-    /// Returns the registration in the form on which proofs compute.
-    #[must_use]
-    pub fn registration(&self) -> Registration<'_> {
-        Registration::from(&self.registered)
     }
 
     /// Opens the tree of a layer group's weights, whose file is in the model's folder.
@@ -662,7 +654,7 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
     start_next: &mut dyn FnMut(),
 ) -> Result<(SegmentClaims, Fork<S>), JobError> {
     let ForkSeeds { seed, start, .. } = &seeds;
-    let registration = &model.registration();
+    let registration = &model.registered;
     let circuit = committed.circuit(&model.registered, statement, segment)?;
     let (boundaries, leaves) = started
         .map(|early| (early.boundaries, early.leaves))
@@ -691,7 +683,7 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
             .with_outgoing(&after),
     );
     let mut transcript = segment_fork::<S>(start, statement, segment)
-        .with_stretching(registration.params().is_stretched);
+        .with_stretching(registration.security.is_stretched);
     let grinder = BackendGrinder(backend);
     // If the backend supports it, fold the resident weights that will be opened later, instead of
     // copying them to the backend twice.
@@ -705,7 +697,7 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
         before_planning: start_next,
     };
     let scores = indexed_scores(registration, statement, &committed.span(segment), &circuit)?;
-    let code = code_shape(registration.descriptor());
+    let code = code_shape(&registration.descriptor);
     let mut histogram = None;
     let mut commit_histogram = |rows: &[QM31]| {
         let committed = CommittedHistogram::new::<S, B>(backend, code, rows);
@@ -714,7 +706,7 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
     let mut histogram_prover = None;
     if let Some(scores) = &scores {
         let kernels = backend.index_kernels().ok_or(JobError::Place)?;
-        let bits = registration.params().seed_grinding_for(&circuit);
+        let bits = registration.security.seed_grinding_for(&circuit);
         histogram_prover = Some(HistogramProver::new(
             kernels,
             scores,

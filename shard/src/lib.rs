@@ -12,7 +12,7 @@
 //! 6. [`kernels`] do the arithmetic, and never see a transcript.
 //!
 //! The module `continued` runs step 2 for each link of a continued proof.
-//! [`hiding`] replaces step 4 for hidden weights. The module `earlier_formats` serves only proofs
+//! [`hiding`] replaces step 4 for hidden weights. The module `ungrouped` serves only proofs
 //! without layer groups, and int8 decoders; skip it on a first reading.
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
@@ -20,9 +20,7 @@
 
 pub mod ceilings;
 pub mod codeword_cache;
-#[doc(hidden)]
 pub mod continued;
-mod earlier_formats;
 pub mod element_bytes;
 pub mod group;
 pub mod hidden_state;
@@ -35,10 +33,10 @@ pub mod peak;
 pub mod prover;
 pub mod registration;
 mod unfilled;
+mod ungrouped;
 pub mod witness;
 mod zeroed;
 
 pub use zeroed::OUT_OF_MEMORY;
 
-#[doc(hidden)]
 pub use hidden_state as hidden;

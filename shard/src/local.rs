@@ -1,8 +1,8 @@
 //! Generates a complete proof in one process, by running the steps of [`crate::group`] for every
 //! group. The proof is byte-identical to a cluster's and does not depend on the number of devices.
 
-pub use crate::earlier_formats::modes::prove_with_mode;
 pub use crate::group::{Phases, ProverDevice};
+pub use crate::ungrouped::modes::prove_with_mode;
 
 use crate::group::{
     CommittedGroup, GroupProver, HiddenState, MaskedSteps, Masking, ProofSeed, RelayChannels,
@@ -12,11 +12,11 @@ use crate::job::{Backend, JobError, JobInput, LinkRun, LoadedModel};
 use obelysk_model::machine::CacheMemory;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView};
 use obelysk_protocol::verifier::continued::LinkHeader;
-use obelysk_protocol::verifier::groups::{Group, GroupProof, assemble};
+use obelysk_protocol::verifier::groups::{Group, GroupProof};
 use obelysk_protocol::verifier::mode::Mode;
+use obelysk_protocol::verifier::parsed::assemble;
 use obelysk_protocol::verifier::proof::{Header, Proof};
 use obelysk_protocol::verifier::registered::Registered;
 use std::collections::VecDeque;
@@ -80,7 +80,10 @@ pub(crate) fn prove_link<S: HashSuite, B: Backend>(
 }
 
 /// Like [`prove`], for hidden weights. The masking must have the keys of all segments.
-pub(crate) fn prove_with_masking<S: HashSuite, B: Backend>(
+///
+/// # Errors
+/// As [`prove`].
+pub fn prove_with_masking<S: HashSuite, B: Backend>(
     masking: &Masking<'_, B>,
     input: &PublicInput,
     mode: u8,
@@ -88,7 +91,7 @@ pub(crate) fn prove_with_masking<S: HashSuite, B: Backend>(
 ) -> Result<(Proof, Phases), JobError> {
     // A segment's errors are redacted, so faults of the public statement are reported first.
     masking.check_model()?;
-    LazyStatement::checked::<S>(&masking.registered.into(), input.clone(), mode)?;
+    LazyStatement::new::<S>(masking.registered, input.clone(), mode)?;
     let provers = Provers::<S, B> {
         backend: masking.backend,
         registered: masking.registered,
@@ -151,11 +154,10 @@ fn prove_groups<S: HashSuite, B: Backend>(
 ) -> Result<ProvedGroups, JobError> {
     let link = provers.link;
     let registered = provers.registered;
-    let registration = &Registration::from(registered);
-    let segments = registration.segments(input).count();
-    let layout = registration.layout_of(JobInput { input, link }.text());
+    let segments = registered.segments(input).count();
+    let layout = registered.layout_of(JobInput { input, link }.text());
     let groups = layout.groups();
-    let mut workers = Worker::divide(provers, registration, groups);
+    let mut workers = Worker::divide(provers, registered, groups);
 
     let states = relay_channels(workers.len(), groups.len());
     let committing = counting("commit", segments, progress);
@@ -173,8 +175,8 @@ fn prove_groups<S: HashSuite, B: Backend>(
         ..input.clone()
     };
     let statement = match link {
-        None => LazyStatement::checked::<S>(registration, input, mode)?,
-        Some(link) => LazyStatement::for_link(registration, input, link.statement())?,
+        None => LazyStatement::new::<S>(registered, input, mode)?,
+        Some(link) => LazyStatement::for_link(registered, input, link.statement())?,
     };
     let mut roots = interleave(roots).concat();
     roots.extend(provers.text_root);
@@ -226,7 +228,7 @@ struct Worker<'a, S: HashSuite, B: Backend> {
     devices: &'a [ProverDevice<'a, S, B>],
     masking: Option<&'a dyn MaskedSteps<S, B>>,
     link: Option<&'a LinkRun>,
-    registration: &'a Registration<'a>,
+    registration: &'a Registered,
     groups: Vec<&'a Group>,
     /// The groups that are committed and not yet proved.
     committed: VecDeque<CommittedGroup<B>>,
@@ -236,7 +238,7 @@ struct Worker<'a, S: HashSuite, B: Backend> {
 impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
     fn divide(
         provers: &Provers<'a, S, B>,
-        registration: &'a Registration<'a>,
+        registration: &'a Registered,
         groups: &'a [Group],
     ) -> Vec<Self> {
         let devices = provers.devices;
@@ -266,7 +268,7 @@ impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
             .iter()
             .map(CommittedGroup::witness_bytes)
             .sum();
-        GroupProver::from_parts(self.devices, self.masking, self.registration.clone(), group)
+        GroupProver::from_parts(self.devices, self.masking, self.registration, group)
             .with_link(self.link)
             .with_reserved_bytes(waiting)
             .with_next_group(

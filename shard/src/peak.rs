@@ -158,7 +158,6 @@ pub fn count_joint(
 
 /// Counts what a link of a continued proof adds to a span: to its encoding, in proving the weights of
 /// any indexed scores, and to its opening.
-#[doc(hidden)]
 #[must_use]
 pub fn count_link(
     states: &[StateOracle],

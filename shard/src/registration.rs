@@ -11,10 +11,10 @@
 mod encoder;
 mod groups;
 
-pub use crate::earlier_formats::separate_trees::{
+pub use crate::ungrouped::separate_trees::{
     committed_bytes, committed_bytes_of, register, register_with_codewords,
 };
-pub use crate::earlier_formats::single_tree::{
+pub use crate::ungrouped::single_tree::{
     JointRegistrar, WEIGHT_TREE_FILE, open_weight_tree, register_joint, weight_tree_bytes,
     weight_tree_path,
 };

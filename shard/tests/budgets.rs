@@ -9,7 +9,7 @@ use obelysk_model::machine::{CODEWORD_FOLDER, CacheMemory, DiskBudget, MemoryUse
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
-use obelysk_protocol::verifier::groups::{ProofLayout, assemble};
+use obelysk_protocol::verifier::parsed::assemble;
 use obelysk_shard::codeword_cache::CodewordCache;
 use obelysk_shard::group::{CommittedGroup, GroupProver, HiddenState, ProofSeed, ProverDevice};
 use obelysk_shard::kernels::simd::Simd;
@@ -80,7 +80,7 @@ fn prove_within<T>(
         backend,
         model: &model.load::<Blake2s, _>(),
     }];
-    let layout = ProofLayout::new(registered, input);
+    let layout = registered.layout(input.tokens());
     let prover = |group| (GroupProver::new(&devices, group).unwrap()).with_memory(memory.clone());
     let state = Mutex::new(Vec::new());
     let mut committed = Vec::new();

@@ -20,8 +20,7 @@ use obelysk_protocol::circuit::lists::{SequenceLists, TokenMask, Truncation};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_protocol::verifier::{
-    Checkpoint, CompletionScore, Registration, Rejection, Verdict, VerifyOptions,
-    needed_checkpoint, verify,
+    Checkpoint, CompletionScore, Rejection, Verdict, VerifyOptions, needed_checkpoint, verify,
 };
 use obelysk_shard::continued::{ProvedChain, TextState, prove_chain};
 use obelysk_shard::job::{Backend, JobError};
@@ -321,7 +320,7 @@ fn a_prover_refuses_links_and_parents_that_do_not_fit() {
 #[test]
 fn planned_links_cover_the_new_rows_within_the_memory() {
     let model = smallest_model(1);
-    let model = LinkModel::new(&Registration::from(&model.registered)).unwrap();
+    let model = LinkModel::new(&model.registered).unwrap();
     let answer = Answer::new(&[1; 9000], &[2; 5000], None, SequenceLists::default()).unwrap();
     for (inherited, memory_bytes) in [(0, u64::MAX), (0, 1 << 28), (8999, 1 << 28), (77, 0)] {
         let limits = LinkLimits {

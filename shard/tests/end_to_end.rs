@@ -22,6 +22,7 @@ const TOY_SECURITY: SecurityParams = SecurityParams {
     g_seed: 3,
     g_fold: 2,
     g_query: 4,
+    ..SecurityParams::standard(1)
 };
 
 fn forked_proof<S: HashSuite, B: Backend>(backend: &B, ids: &[u32]) -> Vec<u8> {

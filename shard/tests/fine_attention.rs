@@ -17,7 +17,6 @@ use obelysk_protocol::verifier::Checkpoint;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::continued::Link;
 use obelysk_protocol::verifier::plan::item_count;
-use obelysk_protocol::verifier::registration::Registration;
 use std::fs;
 use std::path::Path;
 
@@ -47,7 +46,7 @@ fn admits(model: &JointModel, rows: usize) -> bool {
     let roots = [[1; 32], [0; 32]];
     let parent = Checkpoint::claimed(model.registered.id(), prefix.ids(), &roots, None);
     let link = Link::new(prefix, Some(parent), roots.to_vec());
-    LazyStatement::for_link(&Registration::from(&model.registered), input, link).is_ok()
+    LazyStatement::for_link(&model.registered, input, link).is_ok()
 }
 
 #[test]
@@ -72,7 +71,7 @@ fn a_late_link_has_more_than_108_bits_but_not_110() {
         prefix: Some(&prefix),
     };
     let small = register(with_fine_attention(long_model()), &[2, 1], 1);
-    let form = Registration::from(&small.registered).layer_form_of(text);
+    let form = small.registered.layer_form_of(text);
     // The first are SmolLM2's heads.
     for (kv_heads, group, expected_bits) in [(3, 3, 109.0), (10, 4, 108.0)] {
         let shape = Int16Toy {

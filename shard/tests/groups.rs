@@ -11,7 +11,7 @@ use obelysk_model::toy::{self, Int16Toy, all_features, int16_with_features, slic
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::aggregate::{LazyStatement, verify_bytes};
-use obelysk_protocol::verifier::groups::{self, Groups, GroupsError, ProofLayout};
+use obelysk_protocol::verifier::groups::{self, Groups, GroupsError};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::size::expected_bytes;
@@ -92,7 +92,7 @@ fn pieces_that_are_proved_without_a_cache_assemble_to_the_same_proof() {
         backend,
         model: &model.load::<Blake2s, _>(),
     }];
-    let layout = ProofLayout::new(registered, &input);
+    let layout = registered.layout(input.tokens());
     let prover = |group| {
         GroupProver::new(&devices, group)
             .unwrap()
@@ -117,20 +117,19 @@ fn pieces_that_are_proved_without_a_cache_assemble_to_the_same_proof() {
             .unwrap()
             .0
             .write();
-        groups::verify_piece::<Blake2s>(
-            registered,
-            &statement,
-            seed.seed(),
-            group,
-            roots[group.index()],
-            &piece,
-        )
-        .unwrap();
+        group
+            .verify_piece::<Blake2s>(
+                registered,
+                &statement,
+                seed.seed(),
+                roots[group.index()],
+                &piece,
+            )
+            .unwrap();
         pieces.insert(0, piece);
     }
     let pieces: Vec<_> = pieces.iter().map(Vec::as_slice).collect();
-    let assembled =
-        groups::assemble_bytes(registered, seed.header(registered, &statement), &pieces);
+    let assembled = groups::join_pieces(registered, seed.header(registered, &statement), &pieces);
     assert!(assembled.unwrap() == proof::<Blake2s>(&model, &input));
 }
 
@@ -150,7 +149,7 @@ fn passes_stay_in_their_layers_group() {
         TOY_SECURITY,
     );
     let input = input(&model.model, &[(512, 1); 9], 1);
-    let layout = ProofLayout::new(&model.registered, &input);
+    let layout = model.registered.layout(input.tokens());
     assert_eq!(layout.groups()[1].spans(), [3..4, 4..5, 5..6]);
     proof::<Blake2s>(&model, &input);
 }
@@ -159,7 +158,9 @@ fn passes_stay_in_their_layers_group() {
 fn spans_are_even_and_shorten_as_the_text_grows() {
     let model = grouped::<Blake2s>(int16_toy(12), &[12, 2], TOY_SECURITY);
     let lengths = |tokens| -> Vec<_> {
-        ProofLayout::for_tokens(&model.registered, tokens)
+        model
+            .registered
+            .layout(tokens)
             .spans()
             .map(|span| span.len())
             .collect()

@@ -14,7 +14,7 @@ use obelysk_protocol::circuit::continued::Answer;
 use obelysk_protocol::circuit::descriptor::HeadOrder;
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::transcript::Blake2s;
-use obelysk_protocol::verifier::{Checkpoint, Registration};
+use obelysk_protocol::verifier::Checkpoint;
 use obelysk_shard::continued::TextState;
 use obelysk_shard::kernels::reference::Reference;
 use obelysk_shard::kernels::simd::Simd;
@@ -119,7 +119,7 @@ fn a_prover_refuses_cuts_and_parents_without_a_slot() {
 #[test]
 fn planned_links_are_valid_for_any_limits_and_any_end_of_the_prompt() {
     let model = two_slices(1);
-    let link_model = LinkModel::new(&Registration::from(&model.registered)).unwrap();
+    let link_model = LinkModel::new(&model.registered).unwrap();
     let limits = [(u64::MAX, 1), (u64::MAX, 100), (u64::MAX, 4096), (0, 4096)];
     for (memory_bytes, max_rows) in limits {
         let limits = LinkLimits {

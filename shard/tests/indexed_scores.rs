@@ -11,12 +11,12 @@ use obelysk_protocol::circuit::continued::Answer;
 use obelysk_protocol::circuit::descriptor::{Descriptor, LayerFeatures};
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::transcript::Blake2s;
+use obelysk_protocol::verifier::Checkpoint;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::continued::Link;
 use obelysk_protocol::verifier::continued::histogram::indexed_scores;
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_protocol::verifier::size::{expected_bytes, largest_group_bytes};
-use obelysk_protocol::verifier::{Checkpoint, Registration};
 use obelysk_shard::kernels::reference::Reference;
 use obelysk_shard::kernels::simd::Simd;
 use std::fs;
@@ -43,13 +43,13 @@ fn statement(model: &JointModel, rows: Range<usize>) -> LazyStatement {
     let roots = [[1; 32], [0; 32]];
     let parent = Checkpoint::claimed(model.registered.id(), prefix.ids(), &roots, None);
     let link = Link::new(prefix, (rows.start > 0).then_some(parent), roots.to_vec());
-    LazyStatement::for_link(&Registration::from(&model.registered), input, link).unwrap()
+    LazyStatement::for_link(&model.registered, input, link).unwrap()
 }
 
 /// Returns the variables and the number of the blocks in each tree of a layer.
 fn trees(model: &JointModel, layer: usize, rows: Range<usize>) -> Vec<(usize, usize)> {
     let statement = statement(model, rows);
-    let model = Registration::from(&model.registered);
+    let model = &model.registered;
     let span = layer + 1..layer + 2;
     let circuit = statement.span_circuit(&model, span.clone()).unwrap();
     let scores = indexed_scores(&model, &statement, &span, &circuit).unwrap();
@@ -84,10 +84,7 @@ fn a_stretched_registration_has_no_indexed_scores() {
     let params = SecurityParams::standard(1).stretched();
     let model = grouped::<Blake2s>(at_half_rate(dense(&shape()), 13), &[2, 1], params);
     assert_eq!(trees(&model, 0, 0..4096), []);
-    assert_eq!(
-        Registration::from(&model.registered).min_indexed_scores(),
-        None
-    );
+    assert_eq!(model.registered.min_indexed_scores(), None);
 }
 
 #[test]

@@ -16,7 +16,6 @@ use obelysk_protocol::circuit::lists::{self, SequenceLists, TokenMask};
 use obelysk_protocol::circuit::padded::Padded;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::transcript::{Blake2s, Seed};
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::aggregate::read_pieces;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::mode::Mode;
@@ -51,11 +50,11 @@ fn check_gates(model: &JointModel, input: &PublicInput) {
     };
     let proved = prove_across_devices(&[device], input, Mode::Aggregated, &|_, _, _| ());
     let bytes = proved.unwrap().0.write();
-    read_pieces::<Blake2s>(&(&model.registered).into(), &bytes).unwrap();
+    read_pieces::<Blake2s>(&model.registered, &bytes).unwrap();
 
     let reader = &mut Reader::new(&bytes);
     let header = Header::read(reader).unwrap();
-    let registration = Registration::from(&model.registered);
+    let registration = &model.registered;
     let verifier = RecordedVerifier::new(&registration, input, header.mode).unwrap();
     let record = |header: &Header, groups| {
         let parts = [Part::Groups(verifier.group_count(), groups)];

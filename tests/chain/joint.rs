@@ -149,7 +149,7 @@ fn earlier_contract_class_is_refused_only_for_what_it_lacks() {
     separate.check_supported_by(&earlier, Felt::ONE).unwrap();
     let error = joint.check_supported_by(&earlier, Felt::ONE).unwrap_err();
     let message = error.to_string();
-    assert!(message.contains("chain publish") && message.contains("--trees separate"));
+    assert!(message.contains("chain publish") && message.contains("--suite poseidon252"));
 
     let previous = Abi::parse(&text.replace("\"group_", "\"other_")).unwrap();
     let (model, proof) = crate::groups::golden(crate::groups::SHORT);

@@ -18,6 +18,7 @@ pub const SECURITY: SecurityParams = SecurityParams {
     g_seed: 3,
     g_fold: 2,
     g_query: 4,
+    ..SecurityParams::standard(1)
 };
 
 /// Returns a registration without weight commitments, which is enough to build programs.

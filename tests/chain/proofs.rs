@@ -4,8 +4,7 @@
 
 use crate::programs::SECURITY;
 use crate::toys::{SEQUENCE_LENGTHS, input, toys};
-use obelysk_model::IntegerModel;
-use obelysk_model::toy;
+use obelysk_model::{IntegerModel, toy};
 use obelysk_protocol::chain::calldata::{
     OpeningData, read_opening, read_segment, write_opening, write_segment,
 };
@@ -14,9 +13,9 @@ use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::field::{ONE, QM31};
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::aggregate::{
-    ForkSeeds, SegmentBoundaries, SegmentInstance, StatementView as _, input_for_segment,
-    next_start, open_statement, segment_fork, verify_claims, verify_reduced, verify_segment,
+    ForkSeeds, SegmentBoundaries, SegmentInstance, StatementView as _, segment_fork, verify_reduced,
 };
+use obelysk_protocol::verifier::boundary::input_for_segment;
 use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::logup;
 use obelysk_protocol::verifier::mode::Mode;
@@ -24,7 +23,9 @@ use obelysk_protocol::verifier::opening::OpeningProof;
 use obelysk_protocol::verifier::plan::plan;
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
-use obelysk_protocol::verifier::segment::collect_plan_input;
+use obelysk_protocol::verifier::seed::open_statement;
+use obelysk_protocol::verifier::segment::{collect_plan_input, verify as verify_claims};
+use obelysk_protocol::verifier::ungrouped::{next_start, verify_segment};
 use obelysk_protocol::verifier::value::Clear;
 use obelysk_shard::job::LoadedModel;
 use obelysk_shard::kernels::simd::Simd;

@@ -15,12 +15,12 @@ class Client:
         self.name = name
         self.first_day = time.strftime("%F", time.gmtime())
         Path(name).mkdir()
-        self.id = obelysk(f"client create {name} --out {name}/client.toml {limits}")["id"]
+        self.id = obelysk(f"cluster client create {name} --out {name}/client.toml {limits}")["id"]
 
     def command(self, arguments: str) -> str:
-        if not arguments.startswith("job"):
+        if not arguments.startswith("cluster job"):
             arguments += f" --coordinator {self.cluster.address}"
-        return f"obelysk --home {self.name} {arguments} --client {self.name}/client.toml --json"
+        return f"{self.cluster.program} --home {self.name} {arguments} --client {self.name}/client.toml --json"
 
     def call(self, arguments: str, code: int = 0) -> Any:
         return json.loads(run(self.command(arguments), code, JOB_TIMEOUT_S))
@@ -30,18 +30,18 @@ class Client:
         return str(self.call(f"{arguments} --detach")["job"])
 
     def wait(self, job: str) -> None:
-        assert self.call(f"job wait {job}")["state"] == "done"
+        assert self.call(f"cluster job wait {job}")["state"] == "done"
 
     def fetch(self, job: str, proof: str) -> None:
-        self.call(f"job fetch {job} --out {proof}")
+        self.call(f"cluster job fetch {job} --out {proof}")
 
     def jobs(self) -> list[Any]:
-        return list(self.call("job list --all"))
+        return list(self.call("cluster job list --all"))
 
     def unfinished_jobs(self) -> list[str]:
         return [job["id"] for job in self.jobs() if job["ended_unix_s"] is None]
 
     def bill(self) -> dict[str, float]:
         """Returns the usage that the operator exports for this client. A trial may cross the end of a month."""
-        (row,) = (row for row in obelysk(f"client usage --from {self.first_day}") if row["owner"] == self.id)
+        (row,) = (row for row in obelysk(f"cluster client usage --from {self.first_day}") if row["owner"] == self.id)
         return {key: value for key, value in row.items() if key not in ("owner", "name")}

@@ -11,7 +11,7 @@ from typing import Any
 from urllib.request import urlopen
 
 import checkpoint
-from shell import TIMEOUT_S, Process, log, obelysk, run, start, wait_until
+from shell import TIMEOUT_S, Operator, Process, log, obelysk, run, start, wait_until
 
 # The address of the trial itself: of the operator, the clients and any scheduler.
 OPERATOR = "10.77.0.1"
@@ -65,7 +65,7 @@ class Cluster:
     def __init__(
         self, coordinators: int, nodes: int, settings: str = "", program: str = "obelysk", idle_timeout_ms: int | None = 5000
     ) -> None:
-        self.program = program
+        self.use(program)
         self.machines: list[Machine] = []
         self.coordinators: list[Machine] = []
         self.nodes: list[Machine] = []
@@ -86,9 +86,13 @@ class Cluster:
         for other in self.coordinators[1:]:
             folders = f"c1/coordinator/blobs/blobs {other.name}/coordinator/blobs/blobs"
             wait_until(f"{other.name} has the model", partial(run, f"diff -r {folders} && echo same"))
-        run(f"{program} client create trial --out client/client.toml")
+        run(f"{program} cluster client create trial --out client/client.toml")
         for _ in range(nodes):
             self.add_node()
+
+    def use(self, program: str) -> None:
+        """Chooses the program of the operator, of clients and of new machines."""
+        self.program = Operator.program = program
 
     def publish(self, name: str, options: str = "") -> None:
         """Registers the checkpoint with the defaults of the current program, and pushes it."""
@@ -120,7 +124,7 @@ class Cluster:
         shutil.copy(path, "home/coordinator")
         shutil.copy(path, ".")
         self.address = re.findall(r'"address": ?"(.*?)"', log(machine.name))[-1]
-        wait_until("a coordinator leads", lambda: obelysk("status"))
+        wait_until("a coordinator leads", lambda: obelysk("cluster status"))
 
     def join(self, machine: Machine) -> None:
         self.serve(machine, f"coordinator join --admin admin.toml {LISTEN} {PEER_LISTEN} --advertise {machine.name}.example")
@@ -138,7 +142,7 @@ class Cluster:
         return node
 
     def give_token(self, node: Machine) -> None:
-        Path(f"{node.name}.token").write_text(obelysk("token create")["token"])
+        Path(f"{node.name}.token").write_text(obelysk("cluster token create")["token"])
 
     def members(self) -> dict[str, Any]:
         return {member["service"].split(".")[0]: member for member in obelysk("coordinator members")["members"]}
@@ -199,9 +203,9 @@ def compare_with_one_process(arguments: str, proof: str) -> None:
 
 
 def connected_nodes() -> int:
-    return int(obelysk("status")["nodes"]["here"])
+    return int(obelysk("cluster status")["nodes"]["here"])
 
 
 def job_events(job: str) -> list[Any]:
     """Returns the leader's log of a job."""
-    return [json.loads(line) for line in run(f"obelysk job logs {job} --json").splitlines()]
+    return [json.loads(line) for line in run(f"obelysk cluster job logs {job} --json").splitlines()]

@@ -103,10 +103,10 @@ def demand(options: Namespace) -> None:
 
     def readings() -> list[int]:
         """Returns what the autoscaler would read, from the leader's first answer on."""
-        wanted = [wait_until("a coordinator leads", lambda: obelysk("status"))["desired_nodes"]]
+        wanted = [wait_until("a coordinator leads", lambda: obelysk("cluster status"))["desired_nodes"]]
         for _ in range(2 * SETTLE_S):
             time.sleep(1)
-            wanted.append(obelysk("status")["desired_nodes"])
+            wanted.append(obelysk("cluster status")["desired_nodes"])
         return wanted
 
     before = readings()[-1]

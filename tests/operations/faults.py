@@ -116,7 +116,7 @@ def faults(options: Namespace) -> None:
     cluster = Cluster(3, 0)
     for _ in range(3):
         cluster.add_node("--stage-bytes 1")
-    obelysk("--home other model register source --name other --trees separate")
+    obelysk("--home other model register source --name other --security 110")
     # These two processes last for the whole run, so that a leak would show.
     survivors = [cluster.coordinators[-1], cluster.nodes[-1]]
     load = TeamLoad(cluster, options, clients=8)

@@ -128,12 +128,13 @@ def wait_for_upgrade(cluster: Cluster) -> None:
     pod = pods("obelysk", "node")[0]
     gate = start_container(pod, GATE, "image")
     if run(f"{coordinator.program} --version").split()[1] != run("obelysk --version").split()[1]:
-        Path(f"{GATE}.etc/token").write_text(obelysk("token create")["token"])
+        Path(f"{GATE}.etc/token").write_text(obelysk("cluster token create")["token"])
         wait_until("the node refuses the old coordinator", lambda: "upgrade the coordinators" in log(GATE))
         Path(f"{GATE}.etc/token").unlink()
         print("a new node waited for the coordinator's upgrade")
     coordinator.stop()
-    coordinator.program = cluster.program = "obelysk"
+    coordinator.program = "obelysk"
+    cluster.use("obelysk")
     coordinator.start()
     assert gate.poll() is None
     store_token(cluster)
@@ -156,12 +157,12 @@ def replace_tokens(cluster: Cluster) -> None:
     first = secret(SECRET)
     run("kubectl apply --kustomize deploy/kubernetes/base")
     assert secret(SECRET) == first
-    obelysk(f"token revoke {first['id']}")
-    assert obelysk(f"token check {store_token(cluster)['token']}")["passed"]
-    ending = obelysk("token create --ttl 29d")["id"]
+    obelysk(f"cluster token revoke {first['id']}")
+    assert obelysk(f"cluster token check {store_token(cluster)['token']}")["passed"]
+    ending = obelysk("cluster token create --ttl 29d")["id"]
     api("obelysk", f"secrets/{SECRET}", {"data": {"id": base64.b64encode(ending.encode()).decode()}})
     stored = store_token(cluster)
-    tokens = {token["id"]: token for token in obelysk("token list")}
+    tokens = {token["id"]: token for token in obelysk("cluster token list")}
     assert tokens[ending]["state"] == "revoked" and tokens[stored["id"]]["unlimited"]
     account = f"--namespace obelysk --as system:serviceaccount:obelysk:{SECRET}"
     run(f"kubectl auth can-i get secret/obelysk-admin {account}", code=1)

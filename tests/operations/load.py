@@ -17,7 +17,7 @@ ANSWER_TOKENS = 50
 
 def proof_jobs() -> list[Any]:
     """Lists the jobs without registrations, which run again under one id when they are repeated."""
-    return [job for job in obelysk("job list --all") if job["kind"] == "prove"]
+    return [job for job in obelysk("cluster job list --all") if job["kind"] == "prove"]
 
 
 class Load:

@@ -103,14 +103,14 @@ def prometheus(_: Namespace) -> None:
     def desired() -> list[str]:
         return [series["value"][1] for series in query(scaling)]
 
-    fleet_token = obelysk("token create --uses 1 --ttl 30d")
+    fleet_token = obelysk("cluster token create --uses 1 --ttl 30d")
     wait_until("all is quiet", lambda: query("min(count_over_time(obelysk_leader[1m])) > 3") and not alerts())
     assert desired() == ["0"]
     assert all(query(series) for series in INVENTED.values())
     cluster.prove(1, compare=False)
-    obelysk("client update trial --monthly-tokens 1")
+    obelysk("cluster client update trial --monthly-tokens 1")
     expect("ObelyskQuotaNearlyUsed")
-    obelysk("client update trial --monthly-tokens 1000")
+    obelysk("cluster client update trial --monthly-tokens 1000")
     cluster.prove(3, compare=False)
     check_dashboard()
 
@@ -133,7 +133,7 @@ def prometheus(_: Namespace) -> None:
     unfit.start("node join --token-file fleet.token --threads 1 --config unfit.toml")
     expect("ObelyskNoCapableNodes", "ObelyskJoinTokenRunningOut")
     unfit.stop()
-    obelysk(f"token revoke {fleet_token['id']}")
+    obelysk(f"cluster token revoke {fleet_token['id']}")
 
     first = cluster.leader()
     first.kill()
@@ -148,7 +148,7 @@ def prometheus(_: Namespace) -> None:
     wait_until("the cluster is back", lambda: desired() == ["1"])
     expect_only("ObelyskNoNodes")
 
-    obelysk(f"job cancel {obelysk('job list')[0]['id']}")
+    obelysk(f"cluster job cancel {obelysk('cluster job list')[0]['id']}")
     wait_until("the cancellation is counted", partial(query, 'increase(obelysk_jobs_ended_total{outcome="cancelled"}[5m]) > 0'))
     time.sleep(5)
     assert "ObelyskJobsFailed" not in alerts()
@@ -158,7 +158,7 @@ def prometheus(_: Namespace) -> None:
     expect("ObelyskStoreFailing", "ObelyskDiskLow")
     # As docs/guides/recovery.md says, another coordinator takes over.
     wait_until("another leads", lambda: cluster.leader() is not full)
-    wait_until("the follower's full disk costs the margin", lambda: obelysk("status")["margin"] == 0)
+    wait_until("the follower's full disk costs the margin", lambda: obelysk("cluster status")["margin"] == 0)
     assert "full disk" in run("obelysk coordinator members")
     cluster.nodes.append(node)
     node.start()

@@ -82,7 +82,7 @@ def replace_a_coordinator(cluster: Cluster) -> None:
 def replace_a_leaked_file(cluster: Cluster) -> None:
     obelysk(documented("operations", "cluster admin create new.toml"))
     obelysk(documented("operations", "cluster admin revoke-others --admin new.toml"))
-    run("obelysk status", code=3)
+    run("obelysk cluster status", code=3)
     for machine in cluster.coordinators:
         shutil.copy("new.toml", f"{machine.name}/coordinator/admin.toml")
     cluster.administer(cluster.coordinators[0])
@@ -96,7 +96,7 @@ def recover_a_lost_majority(cluster: Cluster) -> None:
     survivor.stop()
     run(survivor.command(documented("recovery", "coordinator recover --keep-nodes --keep-clients")))
     cluster.serve(survivor, f"coordinator serve {LISTEN} {PEER_LISTEN} --advertise {survivor.name}.example")
-    run("obelysk status", code=3)
+    run("obelysk cluster status", code=3)
     cluster.coordinators = [survivor]
     cluster.administer(survivor)
     cluster.wait_for_nodes()
@@ -108,7 +108,7 @@ def recover_a_lost_majority(cluster: Cluster) -> None:
 
 def restore_a_backup(cluster: Cluster) -> None:
     obelysk(documented("recovery", "coordinator backup BACKUP"))
-    obelysk(f"client revoke {obelysk('client list')[0]['id']}")
+    obelysk(f"cluster client revoke {obelysk('cluster client list')[0]['id']}")
     for machine in cluster.coordinators:
         machine.kill()
         shutil.rmtree(machine.name)

@@ -1,4 +1,4 @@
-"""Closes the loop of `obelysk autoscale` around real nodes."""
+"""Closes the loop of `obelysk cluster autoscale` around real nodes."""
 
 import json
 import math
@@ -16,7 +16,7 @@ FAST = "scale_settle_s = 5\n"
 
 
 def autoscale(provider: str, options: str, variables: str = "") -> Process:
-    command = f"obelysk autoscale --json --interval 2s --cool-down 4s --provider deploy/autoscale/{provider} {options}"
+    command = f"obelysk cluster autoscale --json --interval 2s --cool-down 4s --provider deploy/autoscale/{provider} {options}"
     return start("autoscale", f"NODE_ARGS='--threads 1' {variables} {command}")
 
 
@@ -71,7 +71,7 @@ def steady(_: Namespace) -> None:
         while not proof.done():
             cluster.generate(200)
         proof.result()
-        desired = wait_until("there is demand", lambda: cluster.generate(4) and obelysk("status")["desired_nodes"])
+        desired = wait_until("there is demand", lambda: cluster.generate(4) and obelysk("cluster status")["desired_nodes"])
         print(f"{len(cluster.nodes)} nodes present, {desired} desired")
         assert desired <= 2
 
@@ -98,7 +98,7 @@ def burst(_: Namespace) -> None:
     job_s = node_seconds_per_job(cluster)
     needed = math.ceil(jobs * job_s / target_s)
     cluster.nodes.pop().stop()
-    wait_until("there is no demand", lambda: obelysk("status")["desired_nodes"] == 0)
+    wait_until("there is no demand", lambda: obelysk("cluster status")["desired_nodes"] == 0)
 
     Path("bin/slow").write_text('#!/bin/sh\nsleep 60\nexec obelysk "$@"\n')
     Path("bin/slow").chmod(0o700)

@@ -75,7 +75,7 @@ def old_cluster() -> tuple[Cluster, float]:
     program.write_text(f'#!/bin/sh\n{shift} exec real "$@"\n')
     program.chmod(0o700)
     cluster = Cluster(3, 0)
-    (client,) = obelysk("client list")
+    (client,) = obelysk("cluster client list")
     for machine in cluster.coordinators:
         machine.stop()
     Path("bin/real").replace(program)

@@ -27,8 +27,14 @@ def run(line: str, code: int = 0, timeout_s: int = TIMEOUT_S) -> str:
     return ended.stdout
 
 
+class Operator:
+    """The operator's program must have the cluster's wire version."""
+
+    program = "obelysk"
+
+
 def obelysk(line: str) -> Any:
-    return json.loads(run(f"obelysk {line} --json"))
+    return json.loads(run(f"{Operator.program} {line} --json"))
 
 
 def start(name: str, line: str) -> Process:

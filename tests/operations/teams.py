@@ -38,7 +38,7 @@ class Request:
 
     def detached(self) -> str:
         job = self.team.submit(self.arguments)
-        waiting = start(self.name, self.team.command(f"job wait {job}"))
+        waiting = start(self.name, self.team.command(f"cluster job wait {job}"))
         time.sleep(self.rng.random())
         kill(waiting, self.name)
         self.team.wait(job)
@@ -78,7 +78,7 @@ class TeamLoad(Load):
         if compare:
             compare_with_one_process(request.arguments, request.proof)
         stranger = rng.choice([other for other in self.teams if other is not team])
-        stranger.call(f"job fetch {job} --out {job}.obk", code=2)
+        stranger.call(f"cluster job fetch {job} --out {job}.obk", code=2)
         team.fetch(job, f"{job}.obk")
         run(f"cmp {request.proof} {job}.obk && rm {request.proof} {job}.obk")
 

@@ -17,16 +17,20 @@ use obelysk_protocol::field::{
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
-    SegmentBoundaries, absorb_closing, absorb_roots, boundary_point, input_for_segment,
-    main_transcript, next_start, oracle_claims, segment_fork, verify, verify_reduced,
+    SegmentBoundaries, absorb_closing, absorb_roots, segment_fork, verify_reduced,
 };
+use obelysk_protocol::verifier::boundary::{boundary_point, input_for_segment};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::{
     Claim, CombinedProof, OpeningError, OpeningParams, OpeningProof, OracleClaim, Residual,
     TreeOpening, absorb_all, label, row_vars,
 };
+use obelysk_protocol::verifier::parsed::verify;
 use obelysk_protocol::verifier::proof::{Header, MODE_AGGREGATED, Proof, SegmentProof};
 use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_protocol::verifier::seed::main_transcript;
+use obelysk_protocol::verifier::span::oracle_claims;
+use obelysk_protocol::verifier::ungrouped::next_start;
 use obelysk_shard::kernels::CommitKernels;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::prover::commitment::{CommittedValues, Oracle};
@@ -187,7 +191,7 @@ pub fn prove(forger: &Forger, cheat: &dyn Cheat) -> Proof {
     }
     let mut main_state = main_transcript::<Blake2s>(registered, &statement);
     absorb_roots(&mut main_state, &roots);
-    let seed_nonce = Honest.grind(&mut main_state, registered.params().g_seed.into());
+    let seed_nonce = Honest.grind(&mut main_state, registered.security.g_seed.into());
     let seed = Seed(main_state.digest());
     let point = |l| boundary_point::<Blake2s>(&seed, &statement, registered, l);
     let boundaries: Vec<QM31> = (0..statement.circuits.len() - 1)

@@ -13,13 +13,13 @@ use obelysk_model::toy::Prng;
 use obelysk_protocol::field::{ONE, QM31};
 use obelysk_protocol::transcript::{Blake2s, Digest, Transcript};
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{absorb_closing, verify, verify_reduced};
+use obelysk_protocol::verifier::aggregate::{absorb_closing, verify_reduced};
 use obelysk_protocol::verifier::opening::{
     OpeningError, OpeningParams, absorb_all, label, row_vars,
 };
+use obelysk_protocol::verifier::parsed::verify;
 use obelysk_protocol::verifier::proof::Proof;
-use obelysk_test_support::quick_or_long;
-use obelysk_test_support::sample;
+use obelysk_test_support::{quick_or_long, sample};
 use std::sync::OnceLock;
 
 /// Draws the challenges δ from which the oracles' batching coefficients are derived.

@@ -9,7 +9,7 @@ use obelysk_protocol::circuit::encode::{decode, encode};
 use obelysk_protocol::circuit::{self, PublicInput, exp_tables};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::verify;
+use obelysk_protocol::verifier::parsed::verify;
 use obelysk_protocol::verifier::statement::check_input;
 use std::sync::OnceLock;
 

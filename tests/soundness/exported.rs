@@ -18,12 +18,13 @@ use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment::{Circuit, Leaf, LeafKind};
 use obelysk_protocol::field::{ONE, QM31, RoundPoly, eq_at_offset};
 use obelysk_protocol::transcript::{Blake2s, Digest, Seed, Transcript};
-use obelysk_protocol::verifier::aggregate::{absorb_roots, check_proof, main_transcript};
+use obelysk_protocol::verifier::aggregate::{absorb_roots, check_proof};
 use obelysk_protocol::verifier::final_sumcheck::{FinalProof, RowShape};
 use obelysk_protocol::verifier::logup::{GkrLayer, LeafClaim, absorb_mask};
 use obelysk_protocol::verifier::opening::{CombinedProof, OpeningParams};
 use obelysk_protocol::verifier::plan::Plan;
 use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_protocol::verifier::seed::main_transcript;
 use obelysk_protocol::verifier::segment::SegmentInput;
 use obelysk_protocol::verifier::{VerifyOptions, sumcheck, verify};
 use std::path::Path;
@@ -36,6 +37,7 @@ pub const SECURITY: SecurityParams = SecurityParams {
     g_seed: 10,
     g_fold: 6,
     g_query: 10,
+    ..SecurityParams::standard(1)
 };
 /// The embedding with two merged layers, and the head.
 const SIZES: [usize; 2] = [3, 1];
@@ -91,7 +93,7 @@ pub fn check_and_export(subfolder: &str, samples: &[Sample]) {
     for sample in samples {
         let proof = sample.pieces.proof();
         let bytes = proof.write();
-        let equations = check_proof::<Blake2s>(&registered.into(), &bytes, None).map(drop);
+        let equations = check_proof::<Blake2s>(registered, &bytes, None).map(drop);
         crate::recorded::assert_agrees(registered, &proof, &equations);
         export(&format!("{}.obk", sample.name), &bytes);
         let verdict = verify(registered, &bytes, &options).map(drop);

@@ -6,8 +6,9 @@ use obelysk_model::infer;
 use obelysk_model::toy::encoder_mut;
 use obelysk_protocol::transcript::{Blake2s, Poseidon252};
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{verify, verify_reduced};
+use obelysk_protocol::verifier::aggregate::verify_reduced;
 use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::parsed::verify;
 use obelysk_protocol::verifier::proof::{Header, Proof};
 use obelysk_protocol::verifier::registered::Registered;
 

@@ -170,9 +170,9 @@ fn run_of_another_model_is_rejected() {
     let mut mixed = toy().registered.clone();
     mixed.roots[1] = other.registered.roots[1];
     let proof = crate::harness::honest_proof();
-    let verdict = obelysk_protocol::verifier::aggregate::verify::<
-        obelysk_protocol::transcript::Blake2s,
-    >(&mixed, proof);
+    let verdict = obelysk_protocol::verifier::parsed::verify::<obelysk_protocol::transcript::Blake2s>(
+        &mixed, proof,
+    );
     assert!(matches!(
         verdict,
         Err(VerifyError::Statement {

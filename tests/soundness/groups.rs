@@ -15,13 +15,13 @@ use obelysk_protocol::circuit::merge::merge;
 use obelysk_protocol::field::{M31, signed};
 use obelysk_protocol::transcript::{Blake2s, Digest, Seed, Transcript};
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{read_proof, verify, verify_reduced};
+use obelysk_protocol::verifier::aggregate::verify_reduced;
 use obelysk_protocol::verifier::groups::{
-    AssembleError, GroupProof, Groups, GroupsError, ProofLayout, assemble_bytes, group_fork,
-    verify_piece,
+    AssembleError, GroupProof, Groups, GroupsError, join_pieces, opening_fork,
 };
 use obelysk_protocol::verifier::merkle::MerkleError;
 use obelysk_protocol::verifier::opening::OpeningError;
+use obelysk_protocol::verifier::parsed::{read_proof, verify};
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_test_support::quick_or_long;
@@ -53,8 +53,7 @@ fn uniform_model() -> IntegerModel {
 /// The model under attack. Its second layer has an activation of its own.
 static CASE: LazyLock<Case> = LazyLock::new(|| {
     let mut model = uniform_model();
-    int16_mut(&mut model).layers[1]
-        .activation
+    std::sync::Arc::make_mut(&mut int16_mut(&mut model).layers[1].activation)
         .iter_mut()
         .for_each(|entry| *entry -= 1);
     Case::new(model, &[(3, 1)])
@@ -82,22 +81,16 @@ fn piece_verdict(pieces: &Pieces, group: usize, bytes: &[u8]) -> Result<(), Veri
         header,
         ..
     } = pieces;
-    let layout = ProofLayout::new(registered, &statement.input);
-    verify_piece::<Blake2s>(
-        registered,
-        statement,
-        seed,
-        &layout.groups()[group],
-        header.roots[group],
-        bytes,
-    )
-    .map(drop)
+    let layout = registered.layout(statement.input.tokens());
+    layout.groups()[group]
+        .verify_piece::<Blake2s>(registered, statement, seed, header.roots[group], bytes)
+        .map(drop)
 }
 
 fn assembled(pieces: &Pieces) -> Result<Vec<u8>, AssembleError> {
     let bytes: Vec<_> = pieces.groups.iter().map(GroupProof::write).collect();
     let bytes: Vec<_> = bytes.iter().map(Vec::as_slice).collect();
-    assemble_bytes(&pieces.registered, pieces.header.clone(), &bytes)
+    join_pieces(&pieces.registered, pieces.header.clone(), &bytes)
 }
 
 /// Asserts that the proof and this group's piece are both rejected for this reason.
@@ -288,7 +281,7 @@ fn an_opening_must_follow_its_groups_index_and_closing_digests() {
     struct FirstFork;
     impl GroupCheat for FirstFork {
         fn fork(&self, model: &Registered, seed: &Seed, _: usize) -> Transcript<Blake2s> {
-            group_fork(model, seed, 0)
+            opening_fork(model, seed, 0)
         }
     }
     struct NoDigests;

@@ -11,15 +11,14 @@ use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::circuit::merge::merge;
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Blake2s, Digest, Seed, Transcript};
-use obelysk_protocol::verifier::aggregate::{
-    LazyStatement, SegmentBoundaries, boundary_point, input_for_span, oracle_claims, segment_fork,
-};
-use obelysk_protocol::verifier::groups::{
-    Group, GroupProof, Groups, ProofLayout, assemble, group_fork,
-};
+use obelysk_protocol::verifier::aggregate::{LazyStatement, SegmentBoundaries, segment_fork};
+use obelysk_protocol::verifier::boundary::{boundary_point, input_for_span};
+use obelysk_protocol::verifier::groups::{Group, GroupProof, Groups, opening_fork};
 use obelysk_protocol::verifier::opening::{OpeningParams, OpeningProof};
+use obelysk_protocol::verifier::parsed::assemble;
 use obelysk_protocol::verifier::proof::{Header, MODE_AGGREGATED, Proof, SegmentProof};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_protocol::verifier::span::oracle_claims;
 use obelysk_shard::group::ProofSeed;
 use obelysk_shard::job::{SpanWeights, merge_columns};
 use obelysk_shard::kernels::simd::Simd;
@@ -43,7 +42,7 @@ pub trait GroupCheat {
 
     /// Returns the transcript of a group's opening.
     fn fork(&self, model: &Registered, seed: &Seed, group: usize) -> Transcript<Blake2s> {
-        group_fork(model, seed, group)
+        opening_fork(model, seed, group)
     }
 
     /// Changes the closing digests that a group's opening absorbs.
@@ -124,7 +123,7 @@ pub fn prove_with_security(
         LazyStatement::new::<Blake2s>(&registered, forger.statement().input, MODE_AGGREGATED)
             .unwrap();
 
-    let layout = ProofLayout::new(&registered, &statement.input);
+    let layout = registered.layout(statement.input.tokens());
     let mut committed = Vec::new();
     for (group, weights) in layout.groups().iter().zip(weight_trees) {
         let spans: Vec<_> = group

@@ -16,21 +16,25 @@ use obelysk_protocol::field::{M31, QM31, ZERO, signed, signed_ext};
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
-    SegmentBoundaries, Statement, absorb_roots, boundary_point, input_for_segment, main_transcript,
-    next_start, oracle_claims, segment_fork, verify, verify_reduced,
+    SegmentBoundaries, Statement, absorb_roots, segment_fork, verify_reduced,
 };
+use obelysk_protocol::verifier::boundary::{boundary_point, input_for_segment};
 use obelysk_protocol::verifier::final_sumcheck::{FinalProof, stack_value, value_rows};
 use obelysk_protocol::verifier::logup::{GkrLayer, LeafClaim};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::{Claim, OpeningProof};
+use obelysk_protocol::verifier::parsed::verify;
 use obelysk_protocol::verifier::plan::{Plan, plan};
 use obelysk_protocol::verifier::points::Points;
 use obelysk_protocol::verifier::product::ProductProof;
 use obelysk_protocol::verifier::proof::{Header, MODE_FORKED, Proof, SegmentProof};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_protocol::verifier::seed::main_transcript;
 use obelysk_protocol::verifier::segment::{
     ClaimsProof, OpeningClaims, SegmentInput, collect_plan_input, extend_rho, join_tiles, open_fork,
 };
+use obelysk_protocol::verifier::span::oracle_claims;
+use obelysk_protocol::verifier::ungrouped::next_start;
 use obelysk_shard::kernels::CommitKernels;
 use obelysk_shard::kernels::proof::ProofKernels;
 use obelysk_shard::kernels::simd::{Simd, SimdExt};
@@ -50,6 +54,7 @@ pub const SECURITY: SecurityParams = SecurityParams {
     g_seed: 3,
     g_fold: 2,
     g_query: 4,
+    ..SecurityParams::standard(1)
 };
 
 /// The token ids that most tests prove: three tokens in four rows, so that there are padding rows

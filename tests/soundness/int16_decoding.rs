@@ -345,9 +345,8 @@ fn a_growing_list_must_decide_its_token() {
 
 /// Returns the reason why the verifier refuses a statement before it reads any proof.
 fn refusal(pieces: &Pieces, answer: Answer) -> String {
-    let model = (&pieces.registered).into();
-    let outcome =
-        LazyStatement::checked::<Blake2s>(&model, statement(&[answer]), pieces.header.mode);
+    let model = &pieces.registered;
+    let outcome = LazyStatement::new::<Blake2s>(&model, statement(&[answer]), pieces.header.mode);
     outcome.map(drop).unwrap_err().to_string()
 }
 
@@ -423,8 +422,8 @@ fn statements_that_the_circuit_would_not_protect_are_refused() {
         let error = refusal(&pieces, answer);
         assert!(error.contains(reason), "{reason}: {error}");
     }
-    let without_groups = (&CASE.toy.registered).into();
-    let outcome = LazyStatement::checked::<Blake2s>(&without_groups, statement(&[honest]), 1);
+    let without_groups = &CASE.toy.registered;
+    let outcome = LazyStatement::new::<Blake2s>(&without_groups, statement(&[honest]), 1);
     assert_eq!(outcome.err(), Some(ListsError::NoGroups.into()));
 }
 

@@ -5,6 +5,7 @@
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::circuit::{PublicInput, Sequence, build, exp_tables, segment_count};
+use std::sync::Arc;
 
 const EXTREME_I32: [i32; 7] = [i32::MIN, -40_000, -1, 0, 1, 40_000, i32::MAX];
 const EXTREME_U8: [u8; 10] = [0, 1, 2, 9, 13, 17, 26, 28, 64, 255];
@@ -65,7 +66,6 @@ fn vector_fields(descriptor: &mut Int16Model) -> Vec<&mut Vec<i32>> {
         &mut layer.gate_bias,
         &mut layer.o.bias,
         &mut layer.down.bias,
-        &mut layer.activation,
     ]
 }
 
@@ -138,5 +138,19 @@ fn extreme_vectors_are_rejected_or_harmless() {
         Box::new(move |x: &mut Vec<i32>| x.iter_mut().take(1).for_each(|x| *x = v)) as Change
     }));
     let [rejected, built] = count_outcomes(vector_fields, &changes);
-    assert!(rejected > 60 && built > 60, "{rejected} {built}");
+    assert!(rejected > 20 && built > 60, "{rejected} {built}");
+
+    fn tables(model: &mut Int16Model) -> Vec<&mut Arc<[i32]>> {
+        vec![&mut model.layers[0].activation]
+    }
+    let of_table = |change: Change| {
+        move |table: &mut Arc<[i32]>| {
+            let mut entries = table.to_vec();
+            change(&mut entries);
+            *table = entries.into();
+        }
+    };
+    let changes: Vec<_> = changes.into_iter().map(of_table).collect();
+    let [rejected, built] = count_outcomes(tables, &changes);
+    assert!(rejected > 6 && built > 0, "{rejected} {built}");
 }

@@ -3,6 +3,7 @@
 
 use obelysk_model::import::ModelConfig;
 use obelysk_model::{preset, validate};
+use obelysk_protocol::circuit::Segments;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::verifier::VerifyError;
@@ -47,7 +48,12 @@ fn chosen_rows_give_small_proofs_of_100_bits() {
         assert_eq!(model.descriptor.row_log(), row_log, "{name}");
         let bytes = expected_bytes(&model, &statement(&model, tokens, 2)).unwrap();
         assert!(bytes <= max_bytes, "{name}: {bytes}");
-        assert!(soundness::minimum(&soundness::aggregated_budget(&model)) >= 100.0);
+        assert!(
+            soundness::minimum(&soundness::opening_budget(
+                &model,
+                Segments::new(&model.descriptor, 1)
+            )) >= 100.0
+        );
     }
 }
 
@@ -63,21 +69,4 @@ fn mode_0_is_refused_where_it_would_lower_the_security_level() {
     assert_eq!(layer(64, 0), Ok(true));
     assert_eq!(layer(4096, 2), Ok(true));
     assert!(matches!(layer(4096, 0), Err(VerifyError::Input(why)) if why.contains("use mode 2")));
-}
-
-#[test]
-fn named_parameters_keep_the_released_bits_and_grinding_sets_no_flag() {
-    let standard = SecurityParams::standard(2);
-    for g_seed in 0..=u8::MAX {
-        let released = SecurityParams { g_seed, ..standard };
-        let mut params = released.unpack();
-        assert_eq!(params.g_seed, g_seed % 64);
-        assert_eq!(params.has_joint_trees, g_seed % 128 >= 64);
-        assert_eq!(params.is_stretched, g_seed >= 128);
-        assert_eq!(params.pack(), released);
-
-        params = standard.unpack();
-        params.g_seed = g_seed;
-        assert_eq!(params.pack().g_seed, g_seed.min(63));
-    }
 }

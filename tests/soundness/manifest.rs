@@ -6,10 +6,11 @@ use crate::harness::{honest_proof, toy, verdict};
 use obelysk_protocol::circuit::{Sampling, Sequence};
 use obelysk_protocol::field::{M31, ONE, QM31};
 use obelysk_protocol::transcript::Blake2s;
-use obelysk_protocol::verifier::aggregate::{verify, verify_reduced};
+use obelysk_protocol::verifier::aggregate::verify_reduced;
 use obelysk_protocol::verifier::hiding::PadsProof;
 use obelysk_protocol::verifier::line::LineProof;
 use obelysk_protocol::verifier::opening::CombinedProof;
+use obelysk_protocol::verifier::parsed::verify;
 use obelysk_protocol::verifier::proof::Proof;
 
 /// The source files that declare the proof structs.

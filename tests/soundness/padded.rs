@@ -17,11 +17,11 @@ use obelysk_protocol::circuit::lists::{self, SequenceLists, TokenMask};
 use obelysk_protocol::circuit::padded::{Class, Padded};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::transcript::{Blake2s, Seed};
+use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{read_pieces, verify_reduced};
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::{Registration, VerifyError};
 use obelysk_test_support::sample;
 use std::sync::LazyLock;
 
@@ -98,7 +98,7 @@ impl Proved {
 
     /// Checks the equations, whatever the statement and the security level.
     fn verify(&self) -> Result<(), VerifyError> {
-        read_pieces::<Blake2s>(&(&self.registered).into(), &self.bytes).map(drop)
+        read_pieces::<Blake2s>(&self.registered, &self.bytes).map(drop)
     }
 
     fn header(&self) -> Header {
@@ -109,7 +109,7 @@ impl Proved {
     fn record(&self, has_proof: bool) -> Recording {
         let reader = &mut Reader::new(&self.bytes);
         let header = Header::read(reader).unwrap();
-        let model = Registration::from(&self.registered);
+        let model = &self.registered;
         let verifier = RecordedVerifier::new(&model, &header.input(), header.mode).unwrap();
         let header = if has_proof {
             header

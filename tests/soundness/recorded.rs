@@ -10,7 +10,7 @@ use obelysk_gates_prover::prove;
 use obelysk_protocol::field::{M31, ONE, signed};
 use obelysk_protocol::transcript::{Blake2s, Machine, Seed};
 use obelysk_protocol::verifier::aggregate::{
-    MINIMUM_SECURITY_BITS, SegmentBoundaries, SegmentInstance, next_start, segment_fork,
+    MINIMUM_SECURITY_BITS, SegmentBoundaries, SegmentInstance, segment_fork,
 };
 use obelysk_protocol::verifier::boundary::input_for_span;
 use obelysk_protocol::verifier::bytes::Reader;
@@ -20,7 +20,8 @@ use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::seed::open_statement;
 use obelysk_protocol::verifier::span::checked_oracles;
 use obelysk_protocol::verifier::statement_data::InCircuit;
-use obelysk_protocol::verifier::{Registration, VerifyError, segment};
+use obelysk_protocol::verifier::ungrouped::next_start;
+use obelysk_protocol::verifier::{VerifyError, segment};
 use obelysk_test_support::{quick_or_long, sample};
 use std::collections::BTreeSet;
 
@@ -28,7 +29,7 @@ use std::collections::BTreeSet;
 fn record_whole(registered: &Registered, bytes: &[u8]) -> Result<Step, GateError> {
     let reader = &mut Reader::new(bytes);
     let header = Header::read(reader).map_err(|e| VerifyError::Malformed(e.to_string()))?;
-    let model = Registration::from(registered);
+    let model = registered;
     let verifier = RecordedVerifier::new(&model, &header.input(), header.mode)?;
     let part = Part::Groups(verifier.group_count(), Some(reader.rest()));
     verifier.record(Tape::default(), &header, &Seed([0; 32]), 0, &[part])
@@ -53,7 +54,7 @@ fn record_span_until(
     index: usize,
     until: Until,
 ) -> Recording {
-    let model = &Registration::from(registered);
+    let model = registered;
     let header = &proof.header;
     let (statement, _, seed) = open_statement::<Blake2s>(model, header).unwrap();
     let tokens = statement.input.tokens();
@@ -62,7 +63,7 @@ fn record_span_until(
     let recording = Tracer::record(Tape::default(), |tracer| {
         let seed = Seed(tracer.hint_digest(&seed.0));
         let values: Vec<_> = header.boundaries.iter().map(|&v| tracer.hint(v)).collect();
-        let limbs = model.descriptor().boundary_columns(tokens);
+        let limbs = model.descriptor.boundary_columns(tokens);
         let mut sent = proof.segments.iter().enumerate();
         for group in layout.groups() {
             let mut start = seed;
@@ -132,7 +133,7 @@ fn has_other_encoding(error: &VerifyError) -> bool {
 
 /// Asserts that the gates agree with the verifier's verdict on a proof.
 pub fn assert_agrees(registered: &Registered, proof: &Proof, verdict: &Result<(), VerifyError>) {
-    if registered.epoch.is_some() || registered.params().is_stretched {
+    if registered.epoch.is_some() || registered.security.is_stretched {
         return;
     }
     let recorded = record_whole(registered, &proof.write());
@@ -186,7 +187,7 @@ fn record_step(
     first: usize,
     parts: &[Part],
 ) -> Option<Recording> {
-    let model = Registration::from(&HONEST.registered);
+    let model = &HONEST.registered;
     let verifier = RecordedVerifier::new(&model, &header.input(), header.mode).unwrap();
     let step = verifier.record(tape, header, seed, first, parts);
     step.ok().map(|step| step.recording)

@@ -7,12 +7,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from processes import Finished, run
+from processes import Finished, MeasurementError, run
 from results import Cost, Estimate
 
 CODEWORDS = "codewords"
 # `model validate` also estimates a model for which the disk is too small.
 VALIDATE_CODES = (0, 1)
+BENCHMARKS = Path(__file__).resolve().parents[2] / "target/release/obelysk-bench"
 
 
 @dataclass(frozen=True)
@@ -33,6 +34,12 @@ class Program:
     def run(self, line: str, *paths: Path, codes: tuple[int, ...] = (0,)) -> Finished:
         self.home.mkdir(parents=True, exist_ok=True)
         return run(self.command(line, *paths), self.home, codes)
+
+    def run_benchmark(self, line: str) -> Finished:
+        """Runs one of the developers' benchmarks, which starts this program."""
+        if not BENCHMARKS.is_file():
+            raise MeasurementError("this row needs `cargo build --release -p obelysk -p obelysk-bench`")
+        return replace(self, binary=BENCHMARKS).run(f"{line} --program", self.binary)
 
     def succeeds(self, line: str, *paths: Path) -> bool:
         return subprocess.run(self.command(line, *paths), capture_output=True, check=False).returncode == 0

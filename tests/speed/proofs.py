@@ -128,7 +128,7 @@ class RunningNodes:
 
     def measure(self, program: Program) -> Cost:
         program.warm_up(self.model)
-        finished = program.run(f"bench cluster --model {self.model} --tokens {self.tokens} --nodes {self.nodes} --runs 1")
+        finished = program.run_benchmark(f"cluster --model {self.model} --tokens {self.tokens} --nodes {self.nodes} --runs 1")
         row = finished.output["rows"][0]
         core_seconds = row["cluster"]["core_seconds"]
         details = {"CPU time over one process": core_seconds / row["alone"]["core_seconds"]}

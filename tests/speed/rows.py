@@ -29,7 +29,7 @@ class Row:
     baseline: str | None = None
     """The row that it is compared with."""
     needs_this_release: bool = False
-    """Whether only the first program runs it, because release 0.2.0 cannot."""
+    """Whether only the first program runs it, because earlier releases may be unable to."""
 
 
 ROWS = {
@@ -72,7 +72,7 @@ ROWS = {
     ),
     "8b-16-layers": Row("16 layers of Llama 3 8B, 1,024 tokens", Layers("llama3-8b", 16, 1024)),
     "nodes": Row("SmolLM2-135M, 64 tokens, two new nodes", Answer(SMALL, 64, nodes=2), baseline="64"),
-    "running-nodes": Row("SmolLM2-135M, 64 tokens, two running nodes", RunningNodes(SMALL, 64, nodes=2)),
+    "running-nodes": Row("SmolLM2-135M, 64 tokens, two running nodes", RunningNodes(SMALL, 64, nodes=2), needs_this_release=True),
     "five-turns": Row("five turns, 254 tokens", Chat(SMALL, system_tokens=29, turn_tokens=45, answer_tokens=[30] * 4 + [27])),
     "ten-turns": Row("ten turns, 3,500 tokens", TEN_TURNS, baseline="3500", needs_this_release=True),
     "ten-steps": Row("ten turns, each verified before the next", replace(TEN_TURNS, verify_each=True), baseline="3500"),

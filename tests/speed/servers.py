@@ -59,7 +59,7 @@ class Deployment:
             wait_until(f"{name} is ready", probe)
         token = self._folder / "token"
         token.touch(mode=0o600)
-        token.write_text(self._program.run(f"token create --uses {node_count} --admin", self._admin).output["token"])
+        token.write_text(self._program.run(f"cluster token create --uses {node_count} --admin", self._admin).output["token"])
         join = f"node join --model {self._model} --share-memory {node_count}"
         for number in range(node_count):
             self._nodes.append(self._start(f"node-{number}", f"{join} --name node-{number} --token-file", token))
@@ -67,7 +67,7 @@ class Deployment:
         def have_joined() -> bool:
             for node in self._nodes:
                 node.check_running()
-            return bool(self._program.run("status --admin", self._admin).output["nodes"]["here"] == node_count)
+            return bool(self._program.run("cluster status --admin", self._admin).output["nodes"]["here"] == node_count)
 
         wait_until("all nodes have joined", have_joined)
 

@@ -1,4 +1,4 @@
-//! Keeps the formats before layer groups out of the main path. Only `earlier_formats`, the adapters
+//! Keeps the formats before layer groups out of the main path. Only `earlier_formats`, `ungrouped`, `stored`, the adapters
 //! of released items and the dispatch points below may name a mode or a kind of tree.
 
 use crate::sources::{production_code, production_files};
@@ -18,13 +18,19 @@ const FORMAT_WORDS: [&str; 9] = [
     "opens_each",
 ];
 /// Modules with these names may use them freely.
-const EXEMPT_MODULES: [&str; 3] = ["earlier_formats", "adapters", "examples"];
+const EXEMPT_MODULES: [&str; 5] = [
+    "stored",
+    "ungrouped",
+    "earlier_formats",
+    "adapters",
+    "examples",
+];
 /// Each other file that names a format, with the number of such lines.
 const DISPATCH_POINTS: &[(&str, usize)] = &[
     // These choose between layer groups and an earlier format for a proof or a job.
-    ("coordinator/checker/src/lib.rs", 1),
-    ("coordinator/server/src/model_format.rs", 1),
-    ("node/src/prover_engine.rs", 1),
+    ("coordinator/checker/src/models.rs", 1),
+    ("coordinator/server/src/groups.rs", 1),
+    ("node/src/prover_engine/groups.rs", 1),
     ("protocol/src/verifier/aggregate.rs", 2),
     ("protocol/src/verifier/registered.rs", 1),
     ("protocol/src/verifier/registration.rs", 3),
@@ -71,8 +77,8 @@ const DISPATCH_POINTS: &[(&str, usize)] = &[
     ("shard/runtime/src/register/mod.rs", 1),
     // Limits, estimates, checks and reports that cover every format.
     ("coordinator/src/cli/serving/memory.rs", 1),
+    ("coordinator/src/cli/tools/bench/fleet/job.rs", 1),
     ("coordinator/src/cli/tools/bench/mod.rs", 1),
-    ("coordinator/src/cli/tools/bench/shim.rs", 2),
     ("node/src/calibration.rs", 1),
     ("node/src/group_memory.rs", 1),
     ("protocol/src/verifier/groups/verify.rs", 1),

@@ -32,6 +32,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-ptx",
         "obelysk-test-driver",
         "obelysk-cuda",
+        "obelysk-test-gpu",
         "obelysk-runtime",
         "obelysk-sdk-core",
         "obelysk-sdk",
@@ -41,6 +42,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-pool",
         "obelysk-version",
         "obelysk",
+        "obelysk-bench",
         "obelysk-model-tests",
         "obelysk-shard-tests",
         "obelysk-tests",
@@ -63,10 +65,11 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-coordinator-blobs",
         "obelysk-relay",
         "obelysk-coordinator-server",
-        "obelysk-coordinator-netem",
+        "obelysk-netem",
         "obelysk-node",
         "obelysk-coordinator-checker",
         "obelysk",
+        "obelysk-bench",
     ],
 ];
 /// The only dependencies that `obelysk-protocol` may have.
@@ -144,8 +147,9 @@ fn crates_depend_only_on_those_below() {
         if !is_workspace_crate(crate_name) {
             violations.push(format!("{crate_name} is not listed in ORDERS"));
         }
-        // The doctests of the SDK's core use the crate that re-exports it.
-        let with_tests = crate_name != "obelysk-sdk-core";
+        // The doctests of the SDK's core use the crate that re-exports it, and the tests of the GPU
+        // backend use the devices that implement its trait.
+        let with_tests = !["obelysk-sdk-core", "obelysk-cuda"].contains(&crate_name);
         let upward_dependencies =
             dependencies(&package, with_tests)
                 .into_iter()
@@ -160,14 +164,38 @@ fn crates_depend_only_on_those_below() {
     assert_no_violations("layering violations", &violations);
 }
 
+fn is_under(package: &Value, folder: &str) -> bool {
+    let manifest = package["manifest_path"].as_str().expect("a manifest path");
+    let canonical = |path: &Path| path.canonicalize().expect("an existing path");
+    canonical(Path::new(manifest)).starts_with(canonical(&root().join(folder)))
+}
+
+/// Emulators and developers' benchmarks would make every user's build slower and larger.
+#[test]
+fn only_tests_depend_on_crates_under_tests() {
+    let packages = packages();
+    let (for_tests, product): (Vec<_>, Vec<_>) = packages
+        .iter()
+        .partition(|package| is_under(package, "tests") || name(package).ends_with("-tests"));
+    let forbidden: Vec<&str> = for_tests.into_iter().map(name).collect();
+    assert!(forbidden.contains(&"obelysk-ptx"));
+    let mut violations = Vec::new();
+    for package in product {
+        let found = dependencies(package, false)
+            .into_iter()
+            .filter(|dependency| forbidden.contains(&dependency.as_str()));
+        violations
+            .extend(found.map(|dependency| format!("{} depends on {dependency}", name(package))));
+    }
+    assert_no_violations(
+        "dependencies of the product on crates under tests/",
+        &violations,
+    );
+}
+
 #[test]
 fn nodes_and_provers_depend_on_nothing_under_coordinator() {
     let packages = packages();
-    let is_under = |package: &Value, folder: &str| {
-        let manifest = package["manifest_path"].as_str().expect("a manifest path");
-        let canonical = |path: &Path| path.canonicalize().expect("an existing path");
-        canonical(Path::new(manifest)).starts_with(canonical(&root().join(folder)))
-    };
     let forbidden: Vec<&str> = packages
         .iter()
         .filter(|p| is_under(p, "coordinator"))

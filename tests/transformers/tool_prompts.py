@@ -75,7 +75,7 @@ def main() -> int:
     for name in names:
         write_model(name, work / name)
         subprocess.run([*obelysk, "model", "register", str(work / name), "--name", name], stdout=subprocess.DEVNULL, check=True)
-    command = [*obelysk, "serve", *(f"--model={name}" for name in names), "--listen=127.0.0.1:0", "--prove=asked"]
+    command = [*obelysk, "serve", *(f"--model={name}" for name in names), "--listen=127.0.0.1:0", "--prove=requested"]
     failed = 0
     with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
         try:

@@ -141,7 +141,6 @@ impl FileBucket {
     ///
     /// # Errors
     /// Same as [`Self::get`].
-    #[doc(hidden)]
     pub async fn get_versioned(&self, name: &str) -> Result<Option<(Vec<u8>, String)>, BlobError> {
         match self.bucket.read_versioned(name).await {
             Ok((bytes, e_tag)) => Ok(Some((bytes, e_tag.unwrap_or_default()))),
@@ -154,7 +153,6 @@ impl FileBucket {
     ///
     /// # Errors
     /// Same as [`Self::put`].
-    #[doc(hidden)]
     pub async fn put_if(
         &self,
         name: &str,
@@ -176,7 +174,6 @@ impl FileBucket {
     ///
     /// # Errors
     /// Same as [`Self::get`].
-    #[doc(hidden)]
     pub async fn delete(&self, name: &str) -> Result<(), BlobError> {
         let deleted = self.bucket.delete_object(name).await;
         deleted.map_err(|fault| fault.into_error(&self.location, 0, 0))
@@ -186,7 +183,6 @@ impl FileBucket {
     ///
     /// # Errors
     /// Same as [`Self::get`].
-    #[doc(hidden)]
     pub async fn list(&self, folder: &str) -> Result<Vec<(String, SystemTime)>, BlobError> {
         let listed = self.bucket.list_all(folder).await;
         let listed = listed.map_err(|fault| fault.into_error(&self.location, 0, 0))?;

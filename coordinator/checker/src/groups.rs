@@ -22,7 +22,7 @@ use obelysk_protocol::verifier::boundary::boundary_point;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::groups::{AssembleError, Group, ProofLayout, VerifiedGroup};
 use obelysk_protocol::verifier::proof::Header;
-use obelysk_protocol::verifier::registration::Registration;
+use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::size::largest_group_bytes;
 use obelysk_protocol::verifier::{VerifyError, soundness, text};
 use obelysk_shard::hidden_state;
@@ -32,7 +32,7 @@ use crate::ProofChecker;
 use crate::error::{reject, results_error, spec_error};
 use crate::job::{Job, cache_key};
 use crate::memory::segment_peak_bytes;
-use crate::permit::{checked_permit, has_all_grants};
+use crate::permit::check_permit;
 
 /// A result may exceed twice its expected size by this much before it is rejected unread. Reading
 /// that many bytes is cheaper than building the circuits that give the size.
@@ -48,10 +48,9 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
     fn plan(&self) -> Result<u32, CheckError> {
         let Job { model, spec } = &self.job;
         self.checker.refuse_calibration(&self.job)?;
-        let has_grants = |permit: &_| has_all_grants(model, permit);
-        checked_permit(model, &spec.own, has_grants).or_else(spec_error)?;
+        check_permit(model, &spec.own).or_else(spec_error)?;
         admit_group_job::<S>(model, spec)?;
-        u32::try_from(self.registration().groups().len()).or_else(spec_error)
+        u32::try_from(self.registration().groups().count()).or_else(spec_error)
     }
 
     fn peak_bytes(&self) -> Vec<u64> {
@@ -59,7 +58,7 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
         if spec.link.is_some() {
             // A link is cut to leave room for its weights, which are most of a short proof's memory.
             let bytes = group_memory::link_bytes(model, spec).max(largest_item_of(model, 1) as u64);
-            return vec![bytes; self.registration().groups().len()];
+            return vec![bytes; self.registration().groups().count()];
         }
         let bytes = segment_peak_bytes(&self.job);
         group_memory::peak_bytes(model, spec.own.input().tokens(), &|segment| {
@@ -167,7 +166,7 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
 
     fn challenge(&self, commits: &[&[u8]]) -> Result<Vec<u8>, CheckError> {
         let job = &self.job;
-        let groups = self.registration().groups().len();
+        let groups = self.registration().groups().count();
         let Some((last, others)) = commits.split_last().filter(|_| commits.len() == groups) else {
             return Err(results_error(format!(
                 "got {} commits for {groups} groups",
@@ -197,9 +196,9 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
     /// that an earlier leader accepted.
     fn assemble(&self, challenge: &[u8], pieces: &[&[u8]]) -> Result<Vec<u8>, CheckError> {
         let model = self.registration();
-        if model.epoch().is_some()
+        if model.epoch.is_some()
             && !model
-                .descriptor()
+                .descriptor
                 .int16()
                 .is_some_and(|decoder| decoder.hidden_weights)
         {
@@ -241,15 +240,15 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
         Self { checker, job }
     }
 
-    fn registration(&self) -> Registration<'_> {
-        Registration::from(&*self.job.model)
+    fn registration(&self) -> &Registered {
+        &self.job.model
     }
 
     fn layout(&self) -> ProofLayout {
         self.job.spec.layout(&self.registration())
     }
 
-    pub(super) fn group(&self, index: u32) -> Option<Group> {
+    fn group(&self, index: u32) -> Option<Group> {
         self.layout().groups().get(index as usize).cloned()
     }
 
@@ -278,12 +277,12 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
         let model = self.registration();
         let has_state = |decoder| !layers_with_state(decoder, group.registered()).is_empty();
         if state_root.is_some_and(|root| root != Digest::default())
-            && !model.descriptor().int16().is_some_and(has_state)
+            && !model.descriptor.int16().is_some_and(has_state)
         {
             return Err(reject("a group without attention has no state"));
         }
-        let weight_roots = model.groups().iter().map(|group| group.weight_root());
-        let mut registered_roots = weight_roots.chain([model.tables()]);
+        let weight_roots = model.group_roots().into_iter().map(Some);
+        let mut registered_roots = weight_roots.chain([model.tables]);
         if !S::is_canonical(&commit.root) || registered_roots.any(|root| root == Some(commit.root))
         {
             return Err(reject("no tree of values has this root"));

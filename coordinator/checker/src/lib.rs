@@ -1,31 +1,30 @@
 //! Validates each result that a node delivers to the coordinator, derives a job's challenge, and
 //! assembles its proof. It needs model registrations but no weights.
 //!
-//! [`ProofChecker`] holds the models and chooses each job's format. Start reading at `groups`,
-//! which checks a job with layer groups.
+//! [`ProofChecker`] holds the models. Start reading at `groups`, which checks one job.
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 
-mod adapters;
-mod earlier_formats;
 mod error;
 mod groups;
 mod job;
 mod memory;
+mod models;
 mod permit;
 mod suites;
+mod ungrouped;
 
 pub use obelysk_node::admission::{admit, admit_registered};
 pub use suites::SuiteChecker;
 
 use std::collections::BTreeMap;
+use std::marker::PhantomData;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use obelysk_model::bounded_cache::BoundedCache;
 use obelysk_node::engine::CheckError;
 use obelysk_node::group_job::{GroupChallenge, GroupJobSpec};
 use obelysk_node::job_bytes::{Challenge, OpenJob};
-use obelysk_node::machine;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::continued::check_model;
 use obelysk_protocol::verifier::groups::VerifiedGroup;
@@ -35,9 +34,7 @@ use obelysk_protocol::verifier::{VerifierCache, VerifyError};
 use obelysk_shard::job::Backend;
 use obelysk_shard::local::draw_seed;
 
-use earlier_formats::SegmentCaches;
 use error::{results_error, spec_error};
-use groups::GroupJob;
 use job::{Job, cache_key};
 
 /// Number of cached statements: one per running job of a busy coordinator. Each is an `OpenJob`,
@@ -57,15 +54,7 @@ pub struct ProofChecker<S: HashSuite, B: Backend> {
     /// The pieces that a follower has verified for this coordinator.
     confirmed_pieces: BoundedCache<()>,
     verifier_cache: VerifierCache,
-    segment_caches: SegmentCaches<S, B>,
-    /// The memory that this process may use, or 0 if it is unknown.
-    memory_bytes: u64,
-}
-
-/// A job, by the format of its model.
-enum Format<'a, S: HashSuite, B: Backend> {
-    Groups(GroupJob<'a, S, B>),
-    Earlier(Job),
+    suite: PhantomData<fn() -> S>,
 }
 
 impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
@@ -86,17 +75,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             verified_pieces: BoundedCache::new(MAX_VERIFIED_PIECES),
             confirmed_pieces: BoundedCache::new(MAX_VERIFIED_PIECES),
             verifier_cache: VerifierCache::default(),
-            segment_caches: SegmentCaches::new(),
-            memory_bytes: machine::memory().total,
-        }
-    }
-
-    /// Sets the memory by which jobs are admitted. The default is all that this process may use.
-    #[must_use]
-    pub fn with_memory_bytes(self, memory_bytes: u64) -> Self {
-        Self {
-            memory_bytes,
-            ..self
+            suite: PhantomData,
         }
     }
 
@@ -122,7 +101,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         match registered {
             Some(model) => {
                 if spec.link.is_some() {
-                    check_model(&(&*model).into()).or_else(spec_error)?;
+                    check_model(&model).or_else(spec_error)?;
                 }
                 Ok(Job { model, spec })
             }
@@ -132,16 +111,6 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                 hex::encode(spec.own.model)
             )),
         }
-    }
-
-    /// Decodes a job and chooses the code that checks it.
-    fn format_of(&self, spec: &[u8]) -> Result<Format<'_, S, B>, CheckError> {
-        let job = self.decode_job(spec)?;
-        Ok(if job.model.is_grouped() {
-            Format::Groups(GroupJob::new(self, job))
-        } else {
-            Format::Earlier(job)
-        })
     }
 
     /// Fails for a job that is only for calibration trials, so that clients cannot submit it.

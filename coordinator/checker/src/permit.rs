@@ -1,7 +1,7 @@
 //! Checks that a job has a permit (the model owner's authorisation for one proof) exactly if its
 //! model has hidden weights.
 
-use obelysk_node::job_bytes::{JobSpec, Permit};
+use obelysk_node::job_bytes::JobSpec;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::verifier::registered::Registered;
 
@@ -17,26 +17,20 @@ pub(super) enum PermitError {
     Invalid,
 }
 
-/// Returns the permit of a job with hidden weights, after checking its number and that `fits` holds
-/// for it. Its authenticity is checked by the nodes, each with the keys of its segments.
-pub(super) fn checked_permit<'a>(
-    model: &Registered,
-    spec: &'a JobSpec,
-    fits: impl FnOnce(&Permit) -> bool,
-) -> Result<Option<&'a Permit>, PermitError> {
+/// Checks a permit's number, and that it has a grant (an encrypted key for this proof) for every
+/// segment. Its authenticity is checked by the nodes, each with the keys of its segments.
+pub(super) fn check_permit(model: &Registered, spec: &JobSpec) -> Result<(), PermitError> {
     // Only a model with hidden weights limits its number of proofs. `permit.number` counts the
     // proofs before this one.
     match (model.max_proofs(), &spec.permit) {
-        (None, None) => Ok(None),
-        (Some(max_proofs), Some(permit)) if permit.number < max_proofs && fits(permit) => {
-            Ok(Some(permit))
+        (None, None) => Ok(()),
+        (Some(max_proofs), Some(permit))
+            if permit.number < max_proofs
+                && permit.grants.len() == segment_count(&model.descriptor) =>
+        {
+            Ok(())
         }
         (Some(_), None) => Err(PermitError::Missing),
         _ => Err(PermitError::Invalid),
     }
-}
-
-/// Returns whether a permit has a grant (an encrypted key for this proof) for every segment.
-pub(super) fn has_all_grants(model: &Registered, permit: &Permit) -> bool {
-    permit.grants.len() == segment_count(&model.descriptor)
 }

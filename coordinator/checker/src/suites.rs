@@ -3,14 +3,11 @@
 
 use super::ProofChecker;
 use obelysk_node::NodeBackend;
-use obelysk_node::engine::{
-    CheckError, Checker, GroupChecker, JoinOutcome, LoadPart, Pieces, Trial, Verdict, WorkKind,
-};
+use obelysk_node::engine::{CheckError, Checker, GroupChecker, Trial};
 use obelysk_node::service::task_jobs::CompressionPlan;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::wire::BlobRef;
 use std::sync::Arc;
 
 /// Combines one [`ProofChecker`] per hash suite.
@@ -44,7 +41,7 @@ impl SuiteChecker {
     }
 
     fn checker_for(&self, spec: &[u8]) -> &dyn Checker {
-        if self.poseidon252.knows(spec).is_ok() {
+        if self.poseidon252.decode_job(spec).is_ok() {
             &self.poseidon252
         } else {
             &self.blake2s
@@ -57,29 +54,8 @@ impl Checker for SuiteChecker {
         obelysk_node::plan_compression(spec)
     }
 
-    fn groups(&self, spec: &[u8]) -> Option<Box<dyn GroupChecker + '_>> {
-        self.checker_for(spec).groups(spec)
-    }
-
-    fn segments(&self, spec: &[u8]) -> Result<u32, CheckError> {
-        self.checker_for(spec).segments(spec)
-    }
-
-    fn check(
-        &self,
-        spec: &[u8],
-        kind: WorkKind,
-        segment: u32,
-        inputs: &[&[u8]],
-        public_input: &[u8],
-        output: &[u8],
-    ) -> Verdict {
-        self.checker_for(spec)
-            .check(spec, kind, segment, inputs, public_input, output)
-    }
-
-    fn knows(&self, spec: &[u8]) -> Result<(), CheckError> {
-        self.checker_for(spec).knows(spec)
+    fn job(&self, spec: &[u8]) -> Result<Box<dyn GroupChecker + '_>, CheckError> {
+        self.checker_for(spec).job(spec)
     }
 
     /// Returns whether the model is unknown.
@@ -110,66 +86,6 @@ impl Checker for SuiteChecker {
     /// see.
     fn divides(&self, model: &[u8; 32]) -> bool {
         self.blake2s.divides(model) && self.poseidon252.divides(model)
-    }
-
-    /// Returns the part of the specification that the segment's node receives, or `None` for all of
-    /// it.
-    fn share(&self, spec: &[u8], segment: u32) -> Option<Vec<u8>> {
-        self.checker_for(spec).share(spec, segment)
-    }
-
-    fn challenge(&self, spec: &[u8], commits: &[&[u8]]) -> Result<Vec<u8>, CheckError> {
-        self.checker_for(spec).challenge(spec, commits)
-    }
-
-    fn challenge_streamed(
-        &self,
-        spec: &[u8],
-        count: usize,
-        load: &LoadPart<'_>,
-    ) -> Result<Vec<u8>, CheckError> {
-        self.checker_for(spec).challenge_streamed(spec, count, load)
-    }
-
-    fn finish(&self, spec: &[u8], results: Pieces<'_>) -> Result<Vec<u8>, CheckError> {
-        self.checker_for(spec).finish(spec, results)
-    }
-
-    fn join(
-        &self,
-        spec: &[u8],
-        results: Pieces<'_>,
-        step: &[u8],
-        parts: &[&[u8]],
-    ) -> Result<JoinOutcome, CheckError> {
-        self.checker_for(spec).join(spec, results, step, parts)
-    }
-
-    fn join_loading_commits(
-        &self,
-        spec: &[u8],
-        results: Pieces<'_>,
-        step: &[u8],
-        parts: &[BlobRef],
-        load_part: &LoadPart<'_>,
-        load_commit: &LoadPart<'_>,
-    ) -> Result<JoinOutcome, CheckError> {
-        self.checker_for(spec).join_loading_commits(
-            spec,
-            results,
-            step,
-            parts,
-            load_part,
-            load_commit,
-        )
-    }
-
-    fn ignores_state_before(&self, kind: WorkKind) -> bool {
-        self.blake2s.ignores_state_before(kind) && self.poseidon252.ignores_state_before(kind)
-    }
-
-    fn peak_bytes(&self, spec: &[u8]) -> Vec<u64> {
-        self.checker_for(spec).peak_bytes(spec)
     }
 
     /// Returns a job for calibrating a new node.

@@ -13,7 +13,6 @@
 
 mod memory;
 mod solo;
-#[doc(hidden)]
 pub mod watchdog;
 
 use std::fmt::Debug;
@@ -25,9 +24,8 @@ use tokio::sync::watch;
 pub use memory::MemoryLog;
 pub use solo::{Solo, SoloError};
 
-/// The newest format of the log's entries and snapshots that this release reads. Releases up to
-/// 0.2.0 read format 1, and format 2 adds the ledger's records. A member stops at an entry of a
-/// later format, so a leader begins to write one only when all members read it.
+/// The newest format of the log's entries and snapshots that this release reads. Format 2 adds the
+/// ledger's records. A member stops at an entry of a later format, so a new one needs a new wire version.
 pub const LOG_FORMAT: u32 = 2;
 /// Maximum size of an entry. The cluster authority's largest documents fit; blobs never go through
 /// the log.

@@ -1,7 +1,5 @@
 //! Records an accepted result in its job, in the log and in the job's events.
 
-use obelysk_net::engine::WorkKind;
-
 use crate::fact::Fact;
 use crate::job::{Job, ResultRecord};
 use crate::messages::{Effect, emit_event};
@@ -26,14 +24,8 @@ impl Job {
         effects: &mut Vec<Effect>,
     ) {
         let node = record.node;
-        let is_logged = match work.kind {
-            // This saves a disk sync. After a restart, the aggregated opening starts again.
-            WorkKind::Joint => false,
-            WorkKind::Forward => self.plan.stores_offered_states || usage.is_some(),
-            WorkKind::Commit | WorkKind::Prove | WorkKind::Open => true,
-        };
-        if is_logged {
-            let usage = usage.unwrap_or_default();
+        // A state that generation offered stays on its node, so a new leader must not look for it.
+        if let Some(usage) = usage {
             effects.push(Effect::Record(Fact::Accepted {
                 job: id,
                 work,

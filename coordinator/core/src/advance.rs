@@ -6,7 +6,7 @@ use obelysk_net::engine::WorkKind;
 use obelysk_protocol::wire::BlobRef;
 
 use crate::fact::Fact;
-use crate::job::{Challenge, CoveredResults, FinishRequest, Job};
+use crate::job::{Challenge, Job};
 use crate::limits::MAX_JOBS;
 use crate::messages::{Effect, emit_event};
 use crate::outcome::{JobEvent, JobFailure};
@@ -32,10 +32,7 @@ impl State {
             }
             let number = self.next_job_number;
             self.next_job_number += 1;
-            let mut opened = Job::new(job, model, spec, segments);
-            opened.plan = self.plan_for(&model);
-            opened.needs_upgraded_nodes = self.job_for_upgraded_nodes == Some(job);
-            self.jobs.insert(job, opened);
+            self.jobs.insert(job, Job::new(job, model, spec, segments));
             self.queue.push(job);
             // The worker set holds the nodes that may work on this job.
             self.init_worker_set(job);
@@ -97,11 +94,7 @@ impl State {
         result: Result<BlobRef, String>,
         effects: &mut Vec<Effect>,
     ) {
-        let Some(job) = self
-            .jobs
-            .get_mut(&id)
-            .filter(|job| job.pending_finish.is_some())
-        else {
+        let Some(job) = self.jobs.get_mut(&id).filter(|job| job.is_finishing) else {
             return;
         };
         if result.is_err() && job.reopen_contested(id, effects) {
@@ -196,37 +189,21 @@ fn advance_job(id: JobId, job: &mut Job, effects: &mut Vec<Effect>) {
         }
         return;
     };
-    // `accept_empty_opening` accepts a group's open item with its piece, so the last piece ends this wait.
-    // The request then has no joint step, and the checker assembles the proof.
-    let results_missing = [WorkKind::Prove, WorkKind::Open]
-        .into_iter()
-        .any(|kind| job.accepted_count(kind) < job.segments);
-    if results_missing || job.pending_finish.is_some() {
+    if job.is_finishing {
         return;
     }
-    // Only earlier formats have joint steps.
-    job.revalidate_joint_steps(id, effects);
-    let (Some(request), Some(commits)) = (job.finish_request(), job.settled_commits()) else {
+    let Some(pieces) = job.outputs(WorkKind::Prove) else {
         return;
     };
-    let FinishRequest {
-        covered_results: CoveredResults { proves, opens, .. },
-        joint,
-    } = request.clone();
-    job.pending_finish = Some(request);
-    if joint.is_none() {
-        effects.push(Effect::Notify {
-            job: id,
-            event: JobEvent::Finishing,
-        });
-    }
+    job.is_finishing = true;
+    effects.push(Effect::Notify {
+        job: id,
+        event: JobEvent::Finishing,
+    });
     effects.push(Effect::Finish {
         job: id,
         spec,
-        commits,
         challenge,
-        proves,
-        opens,
-        joint,
+        pieces,
     });
 }

@@ -201,7 +201,7 @@ impl Agenda {
 
     /// Returns the running items of a kind with their start times, oldest first.
     pub(super) fn running(&self, kind: WorkKind) -> impl Iterator<Item = (u64, Work)> {
-        let range = (kind, 0, Work::FIRST)..=(kind, u64::MAX, Work::new(WorkKind::Joint, u32::MAX));
+        let range = (kind, 0, Work::FIRST)..=(kind, u64::MAX, Work::LAST);
         self.running
             .range(range)
             .map(|(_, since_ms, work)| (*since_ms, *work))
@@ -243,10 +243,8 @@ impl Agenda {
 
     /// Marks as hot the ready items whose kind may run away from the assigned node.
     pub(super) fn mark_movable_hot(&mut self) {
-        self.hot_items.extend(
-            self.ready
-                .range(Work::new(WorkKind::Commit, 0)..Work::new(WorkKind::Joint, 0)),
-        );
+        self.hot_items
+            .extend(self.ready.range(Work::new(WorkKind::Commit, 0)..));
     }
 
     pub(super) fn mark_unpinned_hot(&mut self) {

@@ -114,9 +114,6 @@ impl State {
                 );
             }
             Input::Finished { job, result } => self.on_finished(job, result, &mut effects),
-            Input::Joined { job, after, step } => {
-                self.on_aggregated_step(job, after, step, &mut effects)
-            }
             Input::NodeHolds {
                 node,
                 epoch,

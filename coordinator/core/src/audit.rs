@@ -49,8 +49,7 @@ impl State {
     }
 
     fn audit_job(&self, id: JobId, job: &Job) -> Result<(), Inconsistency> {
-        // `EVERY` includes the aggregated steps of mode 2, which `ALL` omits.
-        for kind in WorkKind::EVERY {
+        for kind in WorkKind::OF_GROUP {
             let accepted = (0..job.segments)
                 .filter(|segment| job.accepted(kind, *segment).is_some())
                 .count();

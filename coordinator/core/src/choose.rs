@@ -146,7 +146,7 @@ impl State {
             let is_candidate = matches!(
                 member.connection_state,
                 ConnectionState::Connected | ConnectionState::Disconnected { .. }
-            ) && member.can_work_on(context.job)
+            ) && member.models.contains(&context.job.model)
                 && !context.job.excluded_nodes.contains(&node)
                 && self.is_suitable(context, node);
             is_candidate.then_some(node)
@@ -239,8 +239,8 @@ impl State {
     /// Returns the factor by which an item takes longer on a node other than the assigned one,
     /// which has already committed to the segment's values and caches them.
     ///
-    /// As measured with the pocket decoder and separate trees, committing takes 0.7
-    /// times as long as proving and 8 times as long as opening. A node that steals a commit must
+    /// Committing takes about 0.7 times as long as proving.
+    /// A node that steals a commit must
     /// also prove the segment. If it has work of its own (see its rank), that proof is delayed or
     /// another node redoes the commit. There is no penalty while the assigned node works on another
     /// job, since that can take arbitrarily long.
@@ -255,13 +255,12 @@ impl State {
             .members
             .get(assigned)
             .and_then(|member| self.leases.get(member.running_epoch?));
-        // Redoing the commit gives `1 + 0.7`, rounded up, for a proof, and `1 + 8` for an opening.
+        // Redoing the commit gives `1 + 0.7`, rounded up, for a proof.
         match kind {
             _ if running.is_some_and(|lease| lease.job != id) => 1,
-            WorkKind::Forward | WorkKind::Joint => 1,
+            WorkKind::Forward => 1,
             WorkKind::Commit if rank == NO_WORK_RANK => 1,
-            WorkKind::Commit | WorkKind::Prove => 2,
-            WorkKind::Open => 9,
+            _ => 2,
         }
     }
 
@@ -351,10 +350,9 @@ impl ChoiceContext<'_> {
 }
 
 /// Returns whether an item of this kind may go to another node while its assigned node is busy. The
-/// forward pass is sequential, so its next step gains nothing from a second node. An aggregated step is
-/// slow on a node that does not have the segment's rows in memory.
+/// forward pass is sequential, so its next step gains nothing from a second node.
 pub(super) const fn is_stealable(kind: WorkKind) -> bool {
-    !matches!(kind, WorkKind::Forward | WorkKind::Joint)
+    !matches!(kind, WorkKind::Forward)
 }
 
 #[cfg(test)]
@@ -539,7 +537,11 @@ mod tests {
         // Keeps the late item from being hedged.
         for node in (1..=3).map(NodeId).filter(|node| *node != third) {
             let other_job = cluster.state.jobs.get_mut(&JobId([1; 32])).expect("open");
-            other_job.item_entry(Work::FIRST).lost_nodes.insert(node);
+            other_job
+                .item_mut(Work::FIRST)
+                .unwrap()
+                .lost_nodes
+                .insert(node);
         }
         let author = NodeId(third.0 % 3 + 1);
         let reporter = NodeId(author.0 % 3 + 1);
@@ -550,7 +552,7 @@ mod tests {
             output: BlobRef::of(b"forward"),
         };
         job.set_result(Work::FIRST, forward);
-        job.item_entry(DISPUTED_WORK).dispute = Some(Dispute {
+        job.item_mut(DISPUTED_WORK).unwrap().dispute = Some(Dispute {
             reporter,
             reason: "it differs".to_owned(),
             needs: job.item_inputs(DISPUTED_WORK).expect("ready"),

@@ -53,7 +53,6 @@ impl Costs {
     }
 
     /// Counts one accepted item of a job, beside its estimate.
-    #[doc(hidden)]
     pub fn add_item(&mut self, job: JobId, model: [u8; 32], work: Work, cost: Cost) {
         let estimate_us = self.estimates.item_us(job, work);
         self.add_estimated(model, work.kind, estimate_us, cost.core_us, cost.wall_ms);
@@ -94,13 +93,11 @@ impl Costs {
     }
 
     /// Sets the estimates of a job's groups, until [`Self::retain_jobs`] drops them.
-    #[doc(hidden)]
     pub fn set_job_estimate(&mut self, job: JobId, groups: Vec<ItemEstimates>) {
         self.estimates.0.insert(job, groups);
     }
 
     /// Drops the estimates of all jobs but those for which `is_open` holds.
-    #[doc(hidden)]
     pub fn retain_jobs(&mut self, is_open: impl Fn(&JobId) -> bool) {
         self.estimates.0.retain(|job, _| is_open(job));
     }
@@ -112,7 +109,6 @@ impl Costs {
     }
 
     /// Returns the mean estimate of the measured items of a kind, or 0 if they had none.
-    #[doc(hidden)]
     #[must_use]
     pub fn mean_estimate_us(&self, model: [u8; 32], kind: WorkKind) -> u64 {
         let sums = self.measured.get(&(model, kind));
@@ -126,7 +122,6 @@ impl Costs {
     }
 
     /// Sets the mean estimate of the items whose cost was just restored.
-    #[doc(hidden)]
     pub fn restore_estimate(&mut self, model: [u8; 32], kind: WorkKind, estimate_us: u64) {
         if let Some(sums) = self.measured.get_mut(&(model, kind)) {
             sums.estimate_us = estimate_us.saturating_mul(sums.cost.items);
@@ -157,8 +152,7 @@ impl Costs {
     #[must_use]
     pub fn time_left_ms(&self, job: &JobView, nodes: usize) -> Option<u64> {
         let mut remaining_ms = 0_u64;
-        // `ALL` is forward, commit, prove and open. It omits the aggregated steps of mode 2.
-        for kind in WorkKind::ALL {
+        for kind in WorkKind::OF_GROUP {
             let items = u64::from(job.segments.saturating_sub(job.accepted(kind)));
             if items == 0 {
                 continue;
@@ -183,7 +177,6 @@ impl Costs {
 
     /// Like [`Self::time_left_ms`], for each of the jobs that share the nodes. It ignores weights and
     /// priorities.
-    #[doc(hidden)]
     #[must_use]
     pub fn times_left_ms(&self, jobs: &[JobView], nodes: usize) -> Vec<Option<u64>> {
         let node_ms: Vec<u64> = jobs.iter().map(|job| self.node_ms(job)).collect();
@@ -578,11 +571,11 @@ mod tests {
     #[test]
     fn time_left_counts_sequential_and_parallel_work() {
         let costs = measured_costs(1, 10_000_000);
-        // 6 sequential forwards; 6 commits, proves and opens on 4 nodes take two rounds each; 500
+        // 6 sequential forwards; 6 commits and 6 proves on 4 nodes take two rounds each; 500
         // ms per item.
         assert_eq!(
             costs.time_left_ms(&job(1, 6, 0), 4),
-            Some(6 * 500 + 3 * 2 * 500)
+            Some(6 * 500 + 2 * 2 * 500)
         );
         assert_eq!(costs.time_left_ms(&job(1, 6, 24), 4), Some(0));
         assert_eq!(costs.time_left_ms(&job(2, 6, 0), 4), None);

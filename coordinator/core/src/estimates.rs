@@ -14,7 +14,6 @@ use crate::types::{JobId, NodeId};
 impl State {
     /// Sets the estimates of the groups of a job that is in progress or submitted next. They affect only
     /// scheduling, and are not recorded in the log.
-    #[doc(hidden)]
     pub fn set_job_estimate(&mut self, job: JobId, groups: Vec<ItemEstimates>) {
         let estimates = &mut self.fleet.estimates.0;
         estimates.retain(|other, _| self.jobs.contains_key(other));

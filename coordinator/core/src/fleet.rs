@@ -440,7 +440,7 @@ mod tests {
             8000,
             "the mean of its kind"
         );
-        let other = Work::new(WorkKind::Open, 0);
+        let other = Work::new(WorkKind::Commit, 0);
         fleet.record_sample(sample(other, 1, u64::MAX, 5), 1);
         assert_eq!(fleet.cost(JOB, MODEL, other), 5000);
         assert_eq!(

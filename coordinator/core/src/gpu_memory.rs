@@ -61,7 +61,7 @@ impl State {
         self.jobs.get(&id).is_some_and(|job| {
             self.members.iter().all(|(node, member)| {
                 node == NodeId::REFEREE
-                    || !member.can_work_on(job)
+                    || !member.models.contains(&job.model)
                     || self.exceeds_gpu(id, job, work, node)
             })
         })

@@ -1,4 +1,4 @@
-//! Chooses the plan of a job with layer groups, and acts on its groups' results.
+//! Decides how the results of a job's layer groups are checked against each other.
 //!
 //! A group's prove item includes its opening, and is checked without the hidden states around it.
 //! Those are read only if two valid neighbours disagree, which makes their boundary *contested*, or if
@@ -7,63 +7,31 @@
 use obelysk_net::engine::WorkKind;
 
 use crate::job::{Job, ResultRecord};
-use crate::job_plan::JobPlan;
-use crate::limits::MAX_JOBS;
 use crate::messages::{Effect, emit_event};
 use crate::state::State;
 use crate::types::{JobId, NodeId, Work};
 
-/// Maximum number of marked models: those that a cluster can publish, and those of its jobs.
-const MAX_GROUPED_MODELS: usize = 256 + MAX_JOBS;
-
 impl State {
-    /// Declares that a model's jobs have one item of each kind per layer group. An unmarked job
-    /// gives the same proof, with more leases and transfers.
-    pub fn mark_grouped(&mut self, model: [u8; 32]) {
-        if self.grouped_models.len() >= MAX_GROUPED_MODELS {
-            self.grouped_models.pop_first();
-        }
-        self.grouped_models.insert(model);
-        for job in self.jobs.values_mut().filter(|job| job.model == model) {
-            job.plan = JobPlan::GROUPS;
-        }
-    }
-
-    /// Returns the plan for a new job of this model.
-    pub(super) fn plan_for(&self, model: &[u8; 32]) -> JobPlan {
-        if self.grouped_models.contains(model) {
-            JobPlan::GROUPS
-        } else {
-            JobPlan::SEGMENTS
-        }
-    }
-
     /// Returns whether an item's result is checked against its hidden states. Otherwise their
     /// digests are enough.
     #[must_use]
     pub fn checks_states(&self, job: JobId, work: Work) -> bool {
         self.jobs.get(&job).is_none_or(|job| {
             let mut own_boundaries = job.contested.range(work.segment..=work.segment + 1);
-            // A new leader reads the states until it knows of the groups. If they started a dispute,
-            // a piece that is accepted without them would get the honest reporter quarantined.
+            // If the states started a dispute, a piece that is accepted without them would get the honest
+            // reporter quarantined.
             let is_disputed = job
                 .items
                 .get(&work)
                 .is_some_and(|item| item.dispute.is_some());
-            !job.plan.has_whole_pieces
-                || (work.kind == WorkKind::Prove
-                    && (is_disputed || own_boundaries.next().is_some()))
+            work.kind == WorkKind::Prove && (is_disputed || own_boundaries.next().is_some())
         })
     }
 
     /// Explains the failure that the next [`Input::Finished`](crate::Input::Finished) reports: the
     /// piece of `group` does not continue from the one before it. Both are then checked again.
     pub fn contest_boundary(&mut self, job: JobId, group: u32) {
-        if let Some(job) = self
-            .jobs
-            .get_mut(&job)
-            .filter(|job| job.pending_finish.is_some())
-        {
+        if let Some(job) = self.jobs.get_mut(&job).filter(|job| job.is_finishing) {
             job.newly_contested = Some(group).filter(|group| (1..job.segments).contains(group));
         }
     }
@@ -88,7 +56,7 @@ impl Job {
         else {
             return false;
         };
-        self.pending_finish = None;
+        self.is_finishing = false;
         self.needs_advance = true;
         for neighbour in [group - 1, group] {
             let reason = "two groups disagree about the hidden state between them";
@@ -102,8 +70,7 @@ impl Job {
     /// Returns whether a forward result differs from the state that its author's commit named for
     /// the same input.
     pub(super) fn contradicts_own_commit(&self, work: Work, result: &ResultRecord) -> bool {
-        self.plan.has_whole_pieces
-            && work.kind == WorkKind::Forward
+        work.kind == WorkKind::Forward
             && self
                 .accepted(WorkKind::Commit, work.segment)
                 .is_some_and(|commit| {
@@ -111,24 +78,5 @@ impl Job {
                         && commit.needs.inputs == result.needs.inputs
                         && commit.needs.against != Some(result.output)
                 })
-    }
-
-    /// Draws the consequences of a group's accepted result.
-    pub(super) fn on_group_result(
-        &mut self,
-        id: JobId,
-        work: Work,
-        node: NodeId,
-        effects: &mut Vec<Effect>,
-    ) {
-        match work.kind {
-            // Any other node would have to commit to the whole group again.
-            WorkKind::Commit if node != NodeId::REFEREE => {
-                self.assign_segment(work.segment, node);
-                self.needs_planning = true;
-            }
-            WorkKind::Prove => self.accept_empty_opening(id, work.segment, node, effects),
-            _ => {}
-        }
     }
 }

@@ -25,13 +25,13 @@ const MIN_HEDGE_DELAY_MS: u64 = 2_000;
 const NEARLY_DONE_PERMILLE: u32 = 900;
 const NEARLY_DONE_TIMEOUT_FACTOR: u64 = 4;
 /// Hedge timeout, in lease durations, while the usual duration of a kind of work is unknown.
-const DEFAULT_TIMEOUT_LEASES: u64 = 8;
+const DEFAULT_TIMEOUT_LEASES: u64 = 64;
 /// Maximum initial hedge timeout, in lease durations. The cap is needed because the estimates rest
 /// on speeds that nodes report themselves.
-const MAX_TIMEOUT_LEASES: u64 = 16;
+const MAX_TIMEOUT_LEASES: u64 = 128;
 /// Number of lease durations after which a node counts as late, whatever speed it reports. Items
 /// that wait for it then go to other nodes.
-const LATE_LEASES: u64 = 4;
+const LATE_LEASES: u64 = 32;
 /// Maximum number of times that the timeout doubles, which allows about a thousand times the
 /// expected duration.
 const MAX_TIMEOUT_DOUBLINGS: u32 = 10;
@@ -79,12 +79,12 @@ impl State {
                 return false;
             };
             if lease.is_loading() {
-                return elapsed_ms > self.max_timeout_ms(job);
+                return elapsed_ms > self.max_timeout_ms();
             }
             // A link's time follows its history, which recent items say nothing about. And a late node
             // loses all links that rely on its states.
             if job.link.is_some() {
-                return elapsed_ms > self.lease_periods_ms(job, LATE_LEASES);
+                return elapsed_ms > self.lease_periods_ms(LATE_LEASES);
             }
             let timeout_ms = self.straggler_timeout_ms(job, lease.work, self.speed(lease.node), 0);
             // The node may have taken over the segment, or evicted its committed values.
@@ -92,7 +92,7 @@ impl State {
             elapsed_ms
                 > timeout_ms
                     .saturating_add(redo_ms)
-                    .clamp(lease_ms, self.lease_periods_ms(job, LATE_LEASES))
+                    .clamp(lease_ms, self.lease_periods_ms(LATE_LEASES))
         };
         let late_epochs: Vec<u64> = self
             .leases
@@ -156,8 +156,7 @@ impl State {
         else {
             return (Vec::new(), IdleNodes::new());
         };
-        // `EVERY` includes the aggregated steps of mode 2.
-        for kind in WorkKind::EVERY {
+        for kind in WorkKind::OF_GROUP {
             let min_timeout_ms = self.base_timeout_ms(job, kind, top_speed);
             for (since_ms, work) in job.agenda.running(kind) {
                 let elapsed_ms = self.now_ms.saturating_sub(since_ms);
@@ -254,7 +253,7 @@ impl State {
         {
             0 => timeout_ms,
             _ if latest_lease.is_some_and(Lease::is_loading) => self
-                .max_timeout_ms(job)
+                .max_timeout_ms()
                 .saturating_mul(1 << item.hedge_count.min(MAX_TIMEOUT_DOUBLINGS)),
             fetch_ms => timeout_ms.saturating_add(fetch_ms),
         }
@@ -274,14 +273,14 @@ impl State {
             / u128::from(mean);
         u64::try_from(scaled_ms)
             .unwrap_or(u64::MAX)
-            .min(self.max_timeout_ms(job))
+            .min(self.max_timeout_ms())
             .saturating_mul(1 << hedges.min(MAX_TIMEOUT_DOUBLINGS))
     }
 
     /// Returns the straggler timeout for an item of this kind with no more than average cost.
     fn base_timeout_ms(&self, job: &Job, kind: WorkKind, speed: u64) -> u64 {
         let Some(quartile) = self.fleet.quartile(job.model, kind) else {
-            return self.lease_periods_ms(job, DEFAULT_TIMEOUT_LEASES);
+            return self.lease_periods_ms(DEFAULT_TIMEOUT_LEASES);
         };
         // `quartile` is the third quartile of recent durations, scaled to one reference core. The
         // timeout is twice that duration at the given speed.
@@ -291,17 +290,15 @@ impl State {
             .saturating_mul(REFERENCE_CORE_SPEED)
             .checked_div(speed)
             .unwrap_or(u64::MAX);
-        timeout_ms.clamp(floor, self.max_timeout_ms(job))
+        timeout_ms.clamp(floor, self.max_timeout_ms())
     }
 
-    const fn max_timeout_ms(&self, job: &Job) -> u64 {
-        self.lease_periods_ms(job, MAX_TIMEOUT_LEASES)
+    const fn max_timeout_ms(&self) -> u64 {
+        self.lease_periods_ms(MAX_TIMEOUT_LEASES)
     }
 
-    const fn lease_periods_ms(&self, job: &Job, leases: u64) -> u64 {
-        self.policy
-            .lease_ms
-            .saturating_mul(leases * job.plan.timeout_factor)
+    const fn lease_periods_ms(&self, leases: u64) -> u64 {
+        self.policy.lease_ms.saturating_mul(leases)
     }
 }
 

@@ -1,11 +1,7 @@
 //! The scheduler's state for one job: its work items, challenge, segment assignments and resource
 //! usage. Node state is tracked elsewhere.
 //!
-//! An *epoch* is the unique number of a lease. The *aggregated opening* is the single opening of
-//! mode 2, which all segments compute together in steps.
-//!
-//! `WorkKind::ALL` lists the kinds of work that every job has: forward, commit, prove and open.
-//! `WorkKind::EVERY` adds the aggregated steps.
+//! An *epoch* is the unique number of a lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +10,6 @@ use obelysk_net::engine::links::LinkStates;
 use obelysk_protocol::wire::BlobRef;
 
 use crate::agenda::Agenda;
-use crate::job_plan::JobPlan;
 use crate::outcome::{JobEvent, Report};
 use crate::types::{JobId, Needs, NodeId, Work};
 use crate::worker_set::WorkerSet;
@@ -124,24 +119,6 @@ impl Item {
         self.lease.take_if(|lease| *lease == epoch);
         self.hedge_lease.take_if(|lease| *lease == epoch);
     }
-
-    /// Resets the item for reuse under the same key, discarding its history. Leases and checks
-    /// still in progress remain, but they have other inputs, so their results will be ignored as
-    /// stale.
-    pub(super) fn reset(&mut self) {
-        let Self {
-            candidate: checking,
-            lease,
-            hedge_lease,
-            ..
-        } = std::mem::take(self);
-        *self = Self {
-            candidate: checking,
-            lease,
-            hedge_lease,
-            ..Self::default()
-        };
-    }
 }
 
 /// The job's Fiat-Shamir challenge, and the commits that it was drawn from.
@@ -149,37 +126,6 @@ impl Item {
 pub(super) struct Challenge {
     pub(super) commits: Vec<BlobRef>,
     pub(super) blob: BlobRef,
-}
-
-/// The results that an aggregated opening covers: the challenge, and each segment's proof and
-/// opening.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct CoveredResults {
-    pub(super) challenge: BlobRef,
-    pub(super) proves: Vec<BlobRef>,
-    pub(super) opens: Vec<BlobRef>,
-}
-
-/// The state of the aggregated opening at its current step.
-#[derive(Debug, Clone)]
-pub(super) struct AggregatedOpening {
-    pub(super) covered_results: CoveredResults,
-    /// The job's `revision` when `covered_results` was last confirmed to be current.
-    pub(super) revision: u64,
-    /// Public bytes of this step.
-    pub(super) step: BlobRef,
-    /// Number of earlier steps.
-    pub(super) number: u32,
-    /// Each segment's part of the previous step or, for the first step, its opening.
-    pub(super) previous_parts: Vec<ResultRecord>,
-}
-
-/// The results sent to the checker to be combined. During an aggregated opening it also contains
-/// the current step and its parts.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct FinishRequest {
-    pub(super) covered_results: CoveredResults,
-    pub(super) joint: Option<(BlobRef, Vec<BlobRef>)>,
 }
 
 /// Whether a job's forward results came from the pipeline stages that generated its text.
@@ -212,9 +158,8 @@ pub(super) struct Job {
     pub(super) model: [u8; 32],
     /// The blob that contains the job's specification.
     pub(super) spec: BlobRef,
-    /// Number of layer groups or, in earlier formats, of segments.
+    /// Number of layer groups.
     pub(super) segments: u32,
-    pub(super) plan: JobPlan,
     /// The groups whose piece did not continue from the one before it.
     pub(super) contested: BTreeSet<u32>,
     /// Such a group, from its discovery until the pending join has failed.
@@ -227,20 +172,14 @@ pub(super) struct Job {
     commits_in_challenge: u32,
     /// Number of accepted items of each kind.
     accepted_counts: [u32; WorkKind::EVERY.len()],
-    /// Incremented on every change that could affect the results that the aggregated opening
-    /// covers.
-    pub(super) revision: u64,
     /// The commits from which a challenge is currently being derived.
     pub(super) pending_challenge_commits: Option<Vec<BlobRef>>,
-    /// The join request that the checker is currently processing.
-    pub(super) pending_finish: Option<FinishRequest>,
-    pub(super) aggregated_opening: Option<AggregatedOpening>,
+    /// Whether the checker is assembling the proof.
+    pub(super) is_finishing: bool,
     /// The assigned (preferred) node of each segment.
     assigned_nodes: BTreeMap<u32, NodeId>,
     /// Nodes excluded from this job after a dispute that no third party could settle.
     pub(super) excluded_nodes: BTreeSet<NodeId>,
-    /// Whether nodes of earlier releases cannot read the specification.
-    pub(super) needs_upgraded_nodes: bool,
     /// The states that the job reads and leaves, if it is a link of a continued proof.
     pub(super) link: Option<LinkStates>,
     /// Number of disputes that no third party could settle.
@@ -285,7 +224,7 @@ pub(super) struct Job {
 impl Job {
     pub(super) fn new(id: JobId, model: [u8; 32], spec: BlobRef, segments: u32) -> Self {
         let works = || {
-            WorkKind::ALL
+            WorkKind::OF_GROUP
                 .into_iter()
                 .flat_map(move |kind| (0..segments).map(move |segment| Work::new(kind, segment)))
         };
@@ -294,20 +233,16 @@ impl Job {
             model,
             spec,
             segments,
-            plan: JobPlan::SEGMENTS,
             contested: BTreeSet::new(),
             newly_contested: None,
             items: works().map(|work| (work, Item::default())).collect(),
             challenge: None,
             commits_in_challenge: 0,
             accepted_counts: [0; WorkKind::EVERY.len()],
-            revision: 0,
             pending_challenge_commits: None,
-            pending_finish: None,
-            aggregated_opening: None,
+            is_finishing: false,
             assigned_nodes: BTreeMap::new(),
             excluded_nodes: BTreeSet::new(),
-            needs_upgraded_nodes: false,
             link: None,
             unresolved_disputes: 0,
             forward_source: ForwardSource::WorkItems,
@@ -339,13 +274,6 @@ impl Job {
         self.changed_items.insert(work);
         self.needs_advance = true;
         Some(item)
-    }
-
-    /// Like [`Job::item_mut`], but creates the item if necessary, for kinds that not every job has.
-    pub(super) fn item_entry(&mut self, work: Work) -> &mut Item {
-        self.changed_items.insert(work);
-        self.needs_advance = true;
-        self.items.entry(work).or_default()
     }
 
     /// Marks an item for re-evaluation.
@@ -411,7 +339,7 @@ impl Job {
     pub(super) fn set_result(&mut self, work: Work, record: ResultRecord) {
         self.retract(work, "it is replaced");
         let output = record.output;
-        self.item_entry(work).accepted = Some(record);
+        self.items.entry(work).or_default().accepted = Some(record);
         self.count_result(work, output, true);
     }
 
@@ -435,9 +363,6 @@ impl Job {
             |challenge: &Challenge| challenge.commits.get(work.segment as usize) == Some(&output);
         if work.kind == WorkKind::Commit && self.challenge.as_ref().is_some_and(is_in_challenge) {
             adjust(&mut self.commits_in_challenge);
-        }
-        if work.kind != WorkKind::Joint {
-            self.revision += 1;
         }
         self.needs_advance = true;
         self.changed_items.insert(work);
@@ -464,20 +389,12 @@ impl Job {
             .collect()
     }
 
-    /// Resets a joint item for a new step, discarding its result and all other state of the
-    /// previous step.
-    pub(super) fn reset_aggregated_item(&mut self, work: Work) {
-        self.retract(work, "a new step");
-        self.item_entry(work).reset();
-    }
-
     pub(super) const fn challenge(&self) -> Option<&Challenge> {
         self.challenge.as_ref()
     }
 
     pub(super) fn set_challenge(&mut self, challenge: Option<Challenge>) {
         self.challenge = challenge;
-        self.revision += 1;
         self.needs_advance = true;
         let commits = self
             .challenge
@@ -516,7 +433,7 @@ impl Job {
     /// Assigns a segment to a node.
     pub(super) fn assign_segment(&mut self, segment: u32, node: NodeId) {
         if self.assigned_nodes.insert(segment, node) != Some(node) {
-            WorkKind::EVERY
+            WorkKind::OF_GROUP
                 .into_iter()
                 .for_each(|kind| self.touch(Work::new(kind, segment)));
         }
@@ -581,28 +498,5 @@ impl Job {
                 .map(|record| record.node)
                 .collect(),
         }
-    }
-
-    /// Returns the results from which the proof would be assembled now.
-    pub(crate) fn covered_results(&self) -> Option<CoveredResults> {
-        Some(CoveredResults {
-            challenge: self.current_challenge()?,
-            proves: self.outputs(WorkKind::Prove)?,
-            opens: self.outputs(WorkKind::Open)?,
-        })
-    }
-
-    /// Returns the request that could be sent to the checker now, or `None` while results are
-    /// missing.
-    pub(crate) fn finish_request(&self) -> Option<FinishRequest> {
-        let covered_results = self.covered_results()?;
-        let joint = match &self.aggregated_opening {
-            None => None,
-            Some(joint) => Some((joint.step, self.outputs(WorkKind::Joint)?)),
-        };
-        Some(FinishRequest {
-            covered_results,
-            joint,
-        })
     }
 }

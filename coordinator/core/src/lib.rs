@@ -11,7 +11,7 @@
 //!
 //! A job has a forward, a commit and a prove item for each layer group. The wire and the log number
 //! groups as *segments*. Forward results (hidden states) are trusted until the group's commit, which
-//! recomputes them, contradicts them. Open and joint items are in `earlier_formats`.
+//! recomputes them, contradicts them.
 //!
 //! [`ledger`] contains the part of the state that survives a change of leader. It is a pure
 //! function of the log.
@@ -19,7 +19,7 @@
 //! The modules form layers, and each imports only from its own layer or those before it, without
 //! cycles:
 //!
-//! 1. Plain data: `types`, `limits`, `job_plan`, `outcome`, `fact`, `messages` and `inconsistency`.
+//! 1. Plain data: `types`, `limits`, `outcome`, `fact`, `messages` and `inconsistency`.
 //! 2. Data structures that know nothing of [`State`], such as `leases`, `agenda`, `fleet`, `job`
 //!    and [`ledger`].
 //! 3. `state`, which combines them.
@@ -34,12 +34,10 @@ mod advance;
 mod agenda;
 mod apply;
 mod audit;
-#[doc(hidden)]
 pub mod autoscale;
 mod choose;
 pub mod demand;
 mod departures;
-mod earlier_formats;
 mod estimates;
 mod fact;
 mod fleet;
@@ -50,7 +48,6 @@ mod hedge;
 mod inconsistency;
 mod item_cost;
 mod job;
-mod job_plan;
 mod leases;
 pub mod ledger;
 mod limits;
@@ -79,10 +76,10 @@ mod shares;
 mod spare_nodes;
 mod state;
 mod state_holders;
+mod stored;
 mod ticket_table;
 mod tickets;
 mod types;
-mod upgrades;
 mod verdicts;
 pub mod view;
 mod weights;

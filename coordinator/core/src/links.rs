@@ -44,7 +44,6 @@ impl State {
     /// Declares that a job is a link of a continued proof. The job is open, or is the next to be
     /// submitted. Its states must be named for its owner alone, or one client could find out what
     /// another has proved.
-    #[doc(hidden)]
     pub fn mark_link(&mut self, id: JobId, link: LinkStates) {
         let Some(job) = self.jobs.get_mut(&id) else {
             self.next_link = Some((id, link));
@@ -73,7 +72,6 @@ impl State {
 
     /// Returns whether a link should rely on a text's states. Their holders must be available, and
     /// have no backlog that an idle node could relieve.
-    #[doc(hidden)]
     #[must_use]
     pub fn can_continue(&self, model: &[u8; 32], text: &TextKey) -> bool {
         let holders = self.state_holders.get(text, self.now_ms);
@@ -115,23 +113,15 @@ impl State {
 
     /// Returns the memory that a link of this model may count on, or 0 if no node has reported any.
     /// It is the median, so that one small node does not shorten every link.
-    ///
-    /// # Errors
-    /// The nodes that have the model, but cannot prove links.
-    #[doc(hidden)]
-    pub fn link_memory(&self, model: &[u8; 32]) -> Result<u64, Vec<NodeId>> {
-        let outdated = self.nodes_with(model).filter(|(_, it)| !it.is_upgraded);
-        let outdated: Vec<NodeId> = outdated.map(|(node, _)| node).collect();
-        if !outdated.is_empty() {
-            return Err(outdated);
-        }
+    #[must_use]
+    pub fn link_memory(&self, model: &[u8; 32]) -> u64 {
         let sizes = self
             .nodes_with(model)
             .map(|(node, _)| self.device_memory(node));
         let mut sizes: Vec<u64> = sizes.filter(|bytes| *bytes > 0).collect();
         sizes.sort_unstable();
         let median = sizes.get(sizes.len().saturating_sub(1) / 2);
-        Ok(median.copied().unwrap_or(0))
+        median.copied().unwrap_or(0)
     }
 
     /// Returns the connected nodes that have a model.

@@ -22,8 +22,6 @@ pub(super) enum ConnectionState {
 #[derive(Debug, Clone)]
 pub(super) struct Member {
     pub(super) models: BTreeSet<[u8; 32]>,
-    /// Whether the node can read every job of this release.
-    pub(super) is_upgraded: bool,
     pub(super) cores: u32,
     pub(super) connection_state: ConnectionState,
     /// Epoch of the lease on the node's device, whether live or expired. The node gets no other
@@ -46,7 +44,6 @@ impl Member {
     pub(super) const fn absent_quarantined() -> Self {
         Self {
             models: BTreeSet::new(),
-            is_upgraded: false,
             cores: 1,
             connection_state: ConnectionState::Quarantined,
             running_epoch: None,
@@ -118,14 +115,6 @@ impl Members {
             && member.models != models
         {
             member.models = models;
-            self.invalidate(node);
-        }
-    }
-
-    pub(super) fn mark_upgraded(&mut self, node: NodeId) {
-        if let Some(member) = self.by_node.get_mut(&node)
-            && !std::mem::replace(&mut member.is_upgraded, true)
-        {
             self.invalidate(node);
         }
     }

@@ -108,7 +108,6 @@ impl State {
             node,
             Member {
                 models,
-                is_upgraded: node == NodeId::REFEREE,
                 cores,
                 connection_state,
                 running_epoch: running,
@@ -305,7 +304,7 @@ impl State {
     pub(super) fn referee(&self, job: &Job) -> Option<&Member> {
         self.members
             .get(NodeId::REFEREE)
-            .filter(|member| member.can_work_on(job))
+            .filter(|member| member.models.contains(&job.model))
     }
 
     /// Returns whether this node's result for this epoch is being checked.

@@ -2,11 +2,11 @@
 //! containing their bytes.
 //!
 //! An *epoch* is the unique number of a lease. The *checker* is the part of the coordinator that
-//! verifies results. A *aggregated step* is one step of mode 2's single opening of all segments.
+//! verifies results.
 
 use std::collections::BTreeSet;
 
-use obelysk_net::engine::{Verdict, WorkKind};
+use obelysk_net::engine::Verdict;
 use obelysk_protocol::wire::BlobRef;
 
 use crate::fact::Fact;
@@ -162,15 +162,6 @@ pub enum Input {
         /// The proof, or an error message.
         result: Result<BlobRef, String>,
     },
-    /// Answer to [`Effect::Finish`] when all segments must first run an aggregated step.
-    Joined {
-        /// The job's id.
-        job: JobId,
-        /// The step that was just completed, if any.
-        after: Option<BlobRef>,
-        /// Public input of the next step.
-        step: BlobRef,
-    },
     /// A job was submitted. Submitting the same job again does not open it twice.
     JobSubmitted {
         /// The job's id.
@@ -304,22 +295,16 @@ pub enum Effect {
         /// The results of all commit items, by segment.
         commits: Vec<BlobRef>,
     },
-    /// Combine all segment results, producing either the verified proof or the next aggregated step.
+    /// Assemble the proof from all groups' pieces.
     Finish {
         /// The job's id.
         job: JobId,
         /// The blob that contains the job's specification.
         spec: BlobRef,
-        /// The results of all commit items, by segment.
-        commits: Vec<BlobRef>,
         /// The blob that contains the Fiat-Shamir challenge.
         challenge: BlobRef,
-        /// All proofs, by segment.
-        proves: Vec<BlobRef>,
-        /// All openings, by segment.
-        opens: Vec<BlobRef>,
-        /// The aggregated step that was just completed, if any, and each segment's result for it.
-        joint: Option<(BlobRef, Vec<BlobRef>)>,
+        /// The results of all prove items, by group.
+        pieces: Vec<BlobRef>,
     },
     /// Exclude a node from the cluster. That is permanent unless the caller lifts the quarantine.
     Quarantine {
@@ -355,9 +340,7 @@ pub enum Effect {
 
 /// Emits a job event, and also records it if it changes a durable fact.
 pub(super) fn emit_event(job: JobId, event: JobEvent, effects: &mut Vec<Effect>) {
-    if let JobEvent::Redo { work, .. } = &event
-        && work.kind != WorkKind::Joint
-    {
+    if let JobEvent::Redo { work, .. } = &event {
         effects.push(Effect::Record(Fact::Retracted { job, work: *work }));
     }
     effects.push(Effect::Notify { job, event });

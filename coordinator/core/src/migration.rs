@@ -75,7 +75,7 @@ impl State {
                 .mean_cost(job.model, WorkKind::Commit)
                 .is_some_and(|mean| mean >= MIN_LARGE_COMMIT_US);
             // Whether a spare node takes a group depends on the other jobs too.
-            let is_placed = job.plan.stays_with_weights && self.placements.contains_key(&job.model);
+            let is_placed = self.placements.contains_key(&job.model);
             if (std::mem::replace(&mut job.is_costly_to_move, is_large) || is_large || is_placed)
                 && job.workers.has_free_node()
             {
@@ -116,7 +116,7 @@ impl State {
     }
 
     pub(super) fn has_placed_groups(&self, job: &Job) -> bool {
-        job.plan.stays_with_weights && self.placements.contains_key(&job.model)
+        self.placements.contains_key(&job.model)
     }
 
     /// Returns the milliseconds until a node that has not worked on this segment of the job can
@@ -137,16 +137,11 @@ impl State {
     /// Returns the milliseconds that a node new to the segment needs to repeat the items that
     /// `work` builds on; 0 for a small model.
     pub(super) fn redo_ms(&self, job: &Job, work: Work, node: NodeId) -> u64 {
-        let repeated_kinds: &[WorkKind] = match work.kind {
-            _ if !job.is_costly_to_move => &[],
-            WorkKind::Forward | WorkKind::Commit => &[],
-            WorkKind::Prove | WorkKind::Open => &[WorkKind::Commit],
-            WorkKind::Joint => &[WorkKind::Commit, WorkKind::Open],
-        };
-        let costs = repeated_kinds
-            .iter()
-            .map(|kind| self.expected_us(job, Work::new(*kind, work.segment)));
-        self.duration_ms(costs.fold(0, u64::saturating_add), node)
+        if !job.is_costly_to_move || work.kind != WorkKind::Prove {
+            return 0;
+        }
+        let commit = Work::new(WorkKind::Commit, work.segment);
+        self.duration_ms(self.expected_us(job, commit), node)
     }
 
     /// Returns a node's backlog in core-microseconds: its queued items in all jobs, plus half of
@@ -168,7 +163,7 @@ impl State {
 
     /// Returns the measured cost of an item in reference core-microseconds. Until its kind has been
     /// measured, the cost is estimated from that of the commit, using the ratios of
-    /// [`State::steal_penalty`]: a proof counts as one commit, and an opening as an eighth of one.
+    /// [`State::steal_penalty`]: a proof counts as one commit.
     fn expected_us(&self, job: &Job, work: Work) -> u64 {
         let commit_us = || {
             self.fleet
@@ -176,9 +171,6 @@ impl State {
         };
         match work.kind {
             WorkKind::Prove if self.fleet.mean_cost(job.model, work.kind).is_none() => commit_us(),
-            WorkKind::Open if self.fleet.mean_cost(job.model, work.kind).is_none() => {
-                commit_us() / 8
-            }
             _ => self.fleet.cost(job.id, job.model, work),
         }
     }

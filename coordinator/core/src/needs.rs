@@ -3,7 +3,7 @@
 //! changes.
 //!
 //! A layer group's commit is checked against its forward result, and its prove item also needs the
-//! challenge. `earlier_formats` has the dependencies of open and joint items.
+//! challenge.
 
 use obelysk_net::engine::WorkKind;
 use obelysk_protocol::wire::BlobRef;
@@ -15,65 +15,43 @@ use crate::types::{Needs, NodeId, Work};
 impl Job {
     /// Returns an item's inputs, or `None` while any of them is missing.
     pub(super) fn item_inputs(&self, work: Work) -> Option<Needs> {
-        let mut inputs = Vec::with_capacity(4);
+        let mut needs = Needs {
+            inputs: Vec::new(),
+            against: None,
+            extra: self.empty_blob,
+        };
         if let Some(previous) = work.segment.checked_sub(1) {
-            inputs.push(self.output(WorkKind::Forward, previous)?);
+            needs.inputs.push(self.output(WorkKind::Forward, previous)?);
         }
-        let mut reference_result = None;
-        let mut public_input = self.empty_blob;
-        match work.kind {
-            WorkKind::Forward => {}
-            WorkKind::Commit => {
-                reference_result = Some(self.output(WorkKind::Forward, work.segment)?)
-            }
-            WorkKind::Prove => {
-                reference_result = Some(self.output(WorkKind::Forward, work.segment)?);
-                public_input = self.current_challenge()?;
-            }
-            WorkKind::Open | WorkKind::Joint => return self.opening_inputs(work, inputs),
+        if work.kind >= WorkKind::Commit {
+            needs.against = Some(self.output(WorkKind::Forward, work.segment)?);
         }
-        Some(Needs {
-            inputs,
-            against: reference_result,
-            extra: public_input,
-        })
+        if work.kind >= WorkKind::Prove {
+            needs.extra = self.current_challenge()?;
+        }
+        Some(needs)
     }
 
     /// Returns whether [`Job::item_inputs`] would return `Some`.
     pub(super) fn has_inputs(&self, work: Work) -> bool {
-        let is_accepted = |kind| self.accepted(kind, work.segment).is_some();
-        let has_input = work.segment.checked_sub(1).is_none_or(|previous_segment| {
-            self.accepted(WorkKind::Forward, previous_segment).is_some()
-        });
-        has_input
-            && match work.kind {
-                WorkKind::Forward => true,
-                WorkKind::Commit => is_accepted(WorkKind::Forward),
-                WorkKind::Prove => {
-                    is_accepted(WorkKind::Forward) && self.current_challenge().is_some()
-                }
-                WorkKind::Open | WorkKind::Joint => self.has_opening_inputs(work),
-            }
+        let has_state_after = |group| self.accepted(WorkKind::Forward, group).is_some();
+        work.segment.checked_sub(1).is_none_or(has_state_after)
+            && (work.kind < WorkKind::Commit || has_state_after(work.segment))
+            && (work.kind < WorkKind::Prove || self.current_challenge().is_some())
     }
 
     /// Returns the items that are computed from this item's result or checked against it, ignoring
     /// dependencies through the challenge.
     pub(super) fn dependents(&self, work: Work) -> Vec<Work> {
-        use WorkKind::{Commit, Forward, Joint, Open, Prove};
-        let (same_segment, next_segment): (&[WorkKind], &[WorkKind]) = match work.kind {
-            Forward => (&[Commit, Prove], &[Forward, Commit, Prove, Open, Joint]),
-            Prove => (&[Open, Joint], &[]),
-            Open => (&[Joint], &[]),
-            Commit | Joint => (&[], &[]),
-        };
-        let same_segment = same_segment
-            .iter()
-            .map(|kind| Work::new(*kind, work.segment));
-        let next_segment = next_segment
-            .iter()
-            .map(|kind| Work::new(*kind, work.segment + 1));
-        same_segment
-            .chain(next_segment)
+        if work.kind != WorkKind::Forward {
+            return Vec::new();
+        }
+        let same_group =
+            [WorkKind::Commit, WorkKind::Prove].map(|kind| Work::new(kind, work.segment));
+        let next_group = WorkKind::OF_GROUP.map(|kind| Work::new(kind, work.segment + 1));
+        same_group
+            .into_iter()
+            .chain(next_group)
             .filter(|work| self.items.contains_key(work))
             .collect()
     }
@@ -83,23 +61,11 @@ impl Job {
     pub(super) fn suspect_result(&self, work: Work) -> Option<(Work, NodeId)> {
         let same_segment = |kind| Work::new(kind, work.segment);
         let parent = match work.kind {
-            WorkKind::Forward => return None,
             WorkKind::Commit => same_segment(WorkKind::Forward),
             WorkKind::Prove => same_segment(WorkKind::Commit),
-            WorkKind::Open => same_segment(WorkKind::Prove),
-            WorkKind::Joint => return self.previous_step_of(work),
+            _ => return None,
         };
         Some((parent, self.accepted(parent.kind, parent.segment)?.node))
-    }
-
-    /// Retracts the result that [`Job::suspect_result`] returned.
-    pub(super) fn retract_suspect(&mut self, suspect: Work, reason: &str) -> Vec<JobEvent> {
-        let mut events = match suspect.kind {
-            WorkKind::Joint | WorkKind::Open => self.abandon_aggregated_opening(reason),
-            _ => Vec::new(),
-        };
-        events.extend(self.retract(suspect, reason));
-        events
     }
 
     /// Drops an item's dispute if the item's inputs have changed since it was raised.
@@ -128,12 +94,9 @@ impl Job {
                 .accepted(WorkKind::Commit, segment)
                 .is_some_and(|record| record.node != author),
             WorkKind::Commit => self.accepted(WorkKind::Prove, segment).is_some(),
-            // A group's piece is verified alone, and its empty open item is accepted with it.
-            WorkKind::Prove => self.accepted(WorkKind::Open, segment).is_some(),
-            // Without layer groups, an opening may still turn out to be wrong. The node that runs the
-            // first aggregated step then reports it, and the opening's author is known.
-            WorkKind::Open => true,
-            WorkKind::Joint => false,
+            // A piece is verified alone.
+            WorkKind::Prove => true,
+            _ => false,
         }
     }
 

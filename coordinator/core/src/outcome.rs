@@ -32,12 +32,6 @@ pub enum JobEvent {
     Challenged,
     /// All segment results were accepted; the complete proof is being verified.
     Finishing,
-    /// An aggregated step has started: one step of mode 2's single opening, in which all segments take
-    /// part.
-    Joining {
-        /// Number of aggregated steps already completed.
-        number: u32,
-    },
     /// A result contradicts an earlier one; a third party decides.
     Disputed {
         /// The work item: a kind of work and a segment.

@@ -148,7 +148,10 @@ impl State {
             .map(|((_, work), cost)| (*work, cost.core_us, 0))
             .collect();
         let quartile = |kind: WorkKind| Some((kind, self.fleet.quartile(model, kind)?));
-        let quartiles = WorkKind::EVERY.into_iter().filter_map(quartile).collect();
+        let quartiles = WorkKind::OF_GROUP
+            .into_iter()
+            .filter_map(quartile)
+            .collect();
         if !costs.is_empty() {
             self.fleet.recorded_ms.insert(model, now);
             effects.push(Effect::Record(Fact::Learned {
@@ -288,7 +291,7 @@ mod tests {
                 }
                 Effect::Assign {
                     node, epoch, work, ..
-                } if work.kind != WorkKind::Open || work.segment == 0 => {
+                } if work.kind != WorkKind::Prove || work.segment == 0 => {
                     let output = BlobRef::of(work.to_string().as_bytes());
                     Some(Input::WorkDone {
                         node,
@@ -401,7 +404,7 @@ mod tests {
         assert_eq!(
             new_leader
                 .fleet
-                .required_memory(SECOND_JOB, MODEL, Work::new(WorkKind::Open, 1)),
+                .required_memory(SECOND_JOB, MODEL, Work::new(WorkKind::Prove, 1)),
             6
         );
         let commit = |segment| Work::new(WorkKind::Commit, segment);

@@ -46,8 +46,7 @@ impl Job {
     /// node answers for that, except a stage that chose the tokens from the same input.
     pub(super) fn accountable_node(&self, work: Work) -> Option<NodeId> {
         let (suspect, author) = self.suspect_result(work)?;
-        let checks_text = self.plan.last_commit_checks_text
-            && work == Work::new(WorkKind::Commit, self.segments - 1);
+        let checks_text = work == Work::new(WorkKind::Commit, self.segments - 1);
         let chose_text = self.accepted(suspect.kind, suspect.segment) == self.text_source.as_ref();
         (!checks_text || chose_text).then_some(author)
     }

@@ -50,7 +50,7 @@ impl State {
             return;
         };
         // A link is better off where its parent's keys and values are.
-        let can_move = job.plan.stays_with_weights && job.link.is_none_or(|it| it.parent.is_none());
+        let can_move = job.link.is_none_or(|it| it.parent.is_none());
         let placement = self.placements.get(&job.model).filter(|_| can_move);
         let should_move = |&(group, node): &(u32, NodeId)| {
             let commit = Work::new(WorkKind::Commit, group);
@@ -84,8 +84,7 @@ impl State {
         };
 
         let load = |segment: &u32| {
-            // `ALL` is forward, commit, prove and open. It omits the aggregated steps of mode 2.
-            let work_items = WorkKind::ALL.map(|kind| Work::new(kind, *segment));
+            let work_items = WorkKind::OF_GROUP.map(|kind| Work::new(kind, *segment));
             let cost = work_items
                 .iter()
                 .map(|work| self.fleet.cost(id, job.model, *work))
@@ -130,11 +129,8 @@ impl State {
         let previous_fits = previous.iter().zip(&loads).all(|(assignment, load)| {
             assignment.is_some_and(|i| fits_in_memory(machines[i], *load))
         });
-        // Until costs are measured, all segments look alike here, whereas the placement is based on
-        // their sizes. A placed group always stays with its weights and its input.
-        let follows_placement = placement.is_some()
-            && (job.plan.stays_with_weights
-                || self.fleet.mean_cost(job.model, WorkKind::Open).is_none());
+        // A placed group always stays with its weights and its input.
+        let follows_placement = placement.is_some();
         let fast_enough = makespan(&loads, &machines, &previous)
             <= makespan(&loads, &machines, &assignments).saturating_mul(5) / 4;
         if previous_fits && (follows_placement || fast_enough) {

@@ -106,7 +106,7 @@ impl State {
                     .is_some_and(|record| record.output == blob)
             };
             let lost: Vec<Work> = job.items.keys().filter(is_lost).copied().collect();
-            let mut events: Vec<_> = lost
+            let events: Vec<_> = lost
                 .into_iter()
                 .filter_map(|work| job.retract(work, "its result was lost from the store"))
                 .collect();
@@ -116,17 +116,11 @@ impl State {
             if is_challenge_lost {
                 job.set_challenge(None);
             }
-            let is_aggregated_blob_lost = job.aggregated_opening_uses(blob);
-            if is_challenge_lost || is_aggregated_blob_lost || !events.is_empty() {
-                // Abandon any challenge derivation or join in progress: its result is ignored.
+            if is_challenge_lost || !events.is_empty() {
+                // Abandon any challenge derivation or assembly in progress: its result is ignored.
                 job.pending_challenge_commits = None;
-                job.pending_finish = None;
+                job.is_finishing = false;
                 job.needs_advance = true;
-            }
-            if is_aggregated_blob_lost {
-                events.extend(
-                    job.abandon_aggregated_opening("one of its blobs was lost from the store"),
-                );
             }
             events
                 .into_iter()
@@ -236,12 +230,13 @@ fn restore_job(id: JobId, open_job: &OpenJob, roster: &Roster) -> Job {
         let Some(node) = roster.number(accepted_result.node) else {
             continue;
         };
-        job.record_earlier_usage(
-            work.kind,
-            accepted_result.core_us,
-            accepted_result.peak_bytes,
-        );
+        // A stored job may have results of kinds that are no longer items.
         if job.items.contains_key(work) {
+            job.record_earlier_usage(
+                work.kind,
+                accepted_result.core_us,
+                accepted_result.peak_bytes,
+            );
             job.set_result(
                 *work,
                 ResultRecord {

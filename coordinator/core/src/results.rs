@@ -15,11 +15,6 @@ use crate::outcome::{JobEvent, JobFailure};
 use crate::state::State;
 use crate::types::NodeId;
 
-/// The message by which nodes of release 0.2.0 report a lack of memory. Later ones report it
-/// beforehand, which reaches [`State::note_out_of_memory`].
-const RELEASED_OUT_OF_MEMORY: &str =
-    "this machine ran out of memory; free some, add more, or prove fewer tokens at once";
-
 /// A result and the resources that it took, as its node reports them.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReportedResult {
@@ -262,9 +257,6 @@ impl State {
         let failure_count = item.failures.len();
         item.not_before_ms = now + retry_pause_ms * failure_count as u64;
         let failed_nodes: BTreeSet<NodeId> = item.failures.iter().map(|(node, _)| *node).collect();
-        if reason == RELEASED_OUT_OF_MEMORY {
-            item.out_of_memory.insert(epoch, node);
-        }
         let fits_nowhere = failure_count >= MAX_OUT_OF_MEMORY * failed_nodes.len()
             && item.out_of_memory.len() >= failure_count;
         let event = JobEvent::Failed {

@@ -366,10 +366,7 @@ impl State {
         let Some(job) = self.jobs.get(&id) else {
             return true;
         };
-        if job.pending_challenge_commits.is_some()
-            || job.pending_finish.is_some()
-            || job.agenda.is_busy()
-        {
+        if job.pending_challenge_commits.is_some() || job.is_finishing || job.agenda.is_busy() {
             return true;
         }
         if job.is_awaits_cache_valid {

@@ -34,11 +34,7 @@ impl State {
     #[must_use]
     pub fn job_states(&self) -> BTreeMap<JobId, JobState> {
         let state = |job: &Job| {
-            if job
-                .pending_finish
-                .as_ref()
-                .is_some_and(|join| join.joint.is_none())
-            {
+            if job.is_finishing {
                 JobState::Finishing
             } else if job.waiting_since_ms.is_some() {
                 JobState::Waiting
@@ -78,10 +74,11 @@ impl State {
                 .get(*id)
                 .is_some_and(|job| job.agenda.has_hot_items())
         };
+        // Proving frees witnesses, which further commits would displace.
         let is_proving_groups = |id: &JobId| {
             self.jobs
                 .get(id)
-                .is_some_and(|job| job.plan.proves_first && job.current_challenge().is_some())
+                .is_some_and(|job| job.current_challenge().is_some())
         };
         self.queue
             .iter()
@@ -109,8 +106,7 @@ impl State {
         if self.jobs.contains_key(job) || self.ended_jobs.contains(job) {
             return false;
         }
-        // `ALL` is forward, commit, prove and open. It omits the aggregated steps of mode 2.
-        let items = (WorkKind::ALL.into_iter())
+        let items = (WorkKind::OF_GROUP.into_iter())
             .flat_map(|kind| (0..*segments).map(move |segment| Work::new(kind, segment)));
         let requested_us: u64 = items
             .filter_map(|work| self.fleet.corrected_cost(*job, *model, work))
@@ -137,7 +133,7 @@ impl State {
         // Work that has never run counts as zero, so that no job is rejected on a guess.
         let remaining_us = |job: &Job| {
             (job.items.iter())
-                .filter(|(work, item)| item.accepted.is_none() && work.kind != WorkKind::Joint)
+                .filter(|(_, item)| item.accepted.is_none())
                 .filter_map(|(work, _)| self.fleet.corrected_cost(job.id, job.model, *work))
                 .fold(0, u64::saturating_add)
         };

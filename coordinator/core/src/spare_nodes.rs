@@ -47,10 +47,8 @@ impl State {
     }
 
     fn is_spare(&self, job: &Job, node: NodeId) -> bool {
-        job.plan.stays_with_weights
-            && self
-                .placements
-                .get(&job.model)
-                .is_some_and(|nodes| !nodes.contains(&node))
+        self.placements
+            .get(&job.model)
+            .is_some_and(|nodes| !nodes.contains(&node))
     }
 }

@@ -58,14 +58,10 @@ pub struct State {
     pub(super) agenda_updates: Vec<(Work, Entry)>,
     /// The node that holds each segment, by model.
     pub(super) placements: BTreeMap<[u8; 32], Vec<NodeId>>,
-    /// The models that are known to have layer groups.
-    pub(super) grouped_models: BTreeSet<[u8; 32]>,
     /// Forward-pass results, saved during generation, for the job that is submitted next.
     pub(super) offered_forwards: Option<(JobId, Vec<(NodeId, BlobRef)>)>,
     /// That job, if its last stage chose all of its tokens.
     pub(super) attributed_job: Option<JobId>,
-    /// That job, if only upgraded nodes can read it.
-    pub(super) job_for_upgraded_nodes: Option<JobId>,
     /// That job, if it is a link of a continued proof.
     pub(super) next_link: Option<(JobId, LinkStates)>,
     /// The nodes that retain the keys and values of recent links.
@@ -97,10 +93,8 @@ impl State {
             just_restored: false,
             agenda_updates: Vec::new(),
             placements: BTreeMap::new(),
-            grouped_models: BTreeSet::new(),
             offered_forwards: None,
             attributed_job: None,
-            job_for_upgraded_nodes: None,
             next_link: None,
             state_holders: StateHolders::default(),
         }

@@ -86,9 +86,7 @@ impl fmt::Display for Work {
 pub struct Needs {
     /// The engine's inputs.
     pub inputs: Vec<BlobRef>,
-    /// The blob that the checker compares the result with: the segment's output hidden state for
-    /// commit and prove items, and the segment's result of the previous step for a step of the
-    /// aggregated opening.
+    /// The blob that the checker compares a commit or a piece with: the hidden state after the group.
     pub against: Option<BlobRef>,
     /// Public input, such as the challenge.
     pub extra: BlobRef,

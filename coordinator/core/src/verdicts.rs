@@ -1,11 +1,11 @@
 //! Acts on the verdicts of the checker, which verifies nodes' results: accepts a result,
 //! quarantines its author, or opens a dispute for a third party to settle.
 //!
-//! With layer groups, only the author of a rejected result can be at fault, and is quarantined.
+//! Only the author of a rejected result can be at fault, and is quarantined.
 //!
-//! A result that contradicts an earlier one may be the fault of either author, and so may a
-//! rejected proof of one segment in an earlier format. If one node produced both, that node is
-//! quarantined. Otherwise an uninvolved node runs the item again. If its result is accepted, the
+//! A result that contradicts an earlier one may be the fault of either author. If one node produced
+//! both, that node is quarantined.
+//! Otherwise an uninvolved node runs the item again. If its result is accepted, the
 //! first reporter lied; if not, the earlier result's author lied. A result from the referee (the
 //! coordinator's own prover) needs no confirmation.
 //!
@@ -69,7 +69,6 @@ impl State {
             return;
         }
         job.drop_stale_dispute(work);
-        let stands_alone = job.plan.has_whole_pieces;
         let is_inconsistent = job.contradicts_own_commit(work, &candidate.record);
         let is_outdated = job.predates_cross_check(work, node, candidate.epoch);
         if !self.may_settle(id, work, node) {
@@ -83,19 +82,7 @@ impl State {
             }
             Verdict::Accept => self.accept_result(id, work, candidate, out),
             Verdict::Reject(reason) => {
-                // Only the author can be at fault for a hidden state of the wrong shape, a
-                // commitment that is invalid in itself, or a group's piece, which stands alone. Without
-                // layer groups, the author of a joint item is responsible for all its earlier steps.
-                let author_at_fault = stands_alone
-                    || matches!(
-                        work.kind,
-                        WorkKind::Forward | WorkKind::Commit | WorkKind::Joint
-                    );
-                if author_at_fault {
-                    self.quarantine(node, format!("{work} of job {id}: {reason}"), out);
-                } else {
-                    self.on_contradiction(id, work, node, reason, out);
-                }
+                self.quarantine(node, format!("{work} of job {id}: {reason}"), out);
             }
             Verdict::Dispute(reason) => self.on_contradiction(id, work, node, reason, out),
         }
@@ -135,8 +122,10 @@ impl State {
         job.drop_stale_after(work, challenge)
             .into_iter()
             .for_each(|event| emit_event(id, event, out));
-        if job.plan.has_whole_pieces {
-            job.on_group_result(id, work, node, out);
+        // Any other node would have to commit to the whole group again.
+        if work.kind == WorkKind::Commit && node != NodeId::REFEREE {
+            job.assign_segment(work.segment, node);
+            job.needs_planning = true;
         }
         // Revoke all other leases of the item, whether live or expired.
         for epoch in self.leases.of_item(id, work) {
@@ -206,13 +195,13 @@ impl State {
             self.quarantine(node, format!("{work} of job {id}: {reason}"), out);
         } else if author_quarantined {
             item.dispute = None;
-            let events = job.retract_suspect(preceding_work, "its author was quarantined");
+            let events = job.retract(preceding_work, "its author was quarantined");
             events
                 .into_iter()
                 .for_each(|event| emit_event(id, event, out));
         } else if node == NodeId::REFEREE || is_second_report {
             item.dispute = None;
-            let events = job.retract_suspect(preceding_work, "two other nodes contradict it");
+            let events = job.retract(preceding_work, "two other nodes contradict it");
             events
                 .into_iter()
                 .for_each(|event| emit_event(id, event, out));
@@ -257,9 +246,8 @@ impl State {
             Some(_) if !is_connected(&reporter) => self.exclude_node(id, reporter),
             _ => {
                 let reason = "it was contradicted and no other node could settle the dispute";
-                let events = preceding_work
-                    .map(|preceding_work| job.retract_suspect(preceding_work, reason))
-                    .unwrap_or_default();
+                let events =
+                    preceding_work.and_then(|preceding_work| job.retract(preceding_work, reason));
                 events
                     .into_iter()
                     .for_each(|event| emit_event(id, event, out));
@@ -364,7 +352,7 @@ mod tests {
     }
 
     fn add_dispute(job: &mut Job, work: Work, dependencies: Needs) {
-        job.item_entry(work).dispute = Some(Dispute {
+        job.item_mut(work).unwrap().dispute = Some(Dispute {
             reporter: REPORTER,
             reason: "the inputs are wrong".to_owned(),
             needs: dependencies,
@@ -375,7 +363,10 @@ mod tests {
     /// Returns a job of one segment whose items are accepted up to and including `last_kind`.
     fn job_done_through(last_kind: WorkKind) -> Job {
         let mut job = Job::new(crate::JobId([1; 32]), MODEL, BlobRef::of(b"spec"), 1);
-        for kind in WorkKind::ALL.into_iter().filter(|kind| *kind <= last_kind) {
+        for kind in WorkKind::OF_GROUP
+            .into_iter()
+            .filter(|kind| *kind <= last_kind)
+        {
             if kind == WorkKind::Prove {
                 let commits = job.settled_commits().expect("committed");
                 job.set_challenge(Some(Challenge {
@@ -386,96 +377,6 @@ mod tests {
             accept_result(&mut job, Work::new(kind, 0));
         }
         job
-    }
-
-    fn start_step(job: &mut Job, bytes: &[u8]) -> Option<u32> {
-        job.pending_finish = job.finish_request();
-        job.start_aggregated_step(BlobRef::of(bytes))
-    }
-
-    #[test]
-    fn an_aggregated_step_inherits_no_state_from_the_previous_step() {
-        let mut job = job_done_through(WorkKind::Open);
-        let work = Work::new(WorkKind::Joint, 0);
-        assert_eq!(start_step(&mut job, b"first"), Some(0));
-        let dependencies = job.item_inputs(work).expect("joined");
-        accept_result(&mut job, work);
-        add_dispute(&mut job, work, dependencies.clone());
-        let item = job.item_entry(work);
-        item.lost_nodes.extend([AUTHOR, THIRD_NODE]);
-        item.failures.push((THIRD_NODE, "out of memory".to_owned()));
-        item.not_before_ms = 99;
-        assert_eq!(start_step(&mut job, b"second"), Some(1));
-        let item = &job.items[&work];
-        assert!(
-            item.is_open()
-                && item.dispute.is_none()
-                && item.lost_nodes.is_empty()
-                && item.failures.is_empty(),
-            "{item:?}"
-        );
-        assert_eq!(item.not_before_ms, 0);
-
-        // A dispute about the previous step is dropped. A dispute about this step stays until the
-        // aggregated opening is abandoned.
-        add_dispute(&mut job, work, dependencies);
-        job.drop_stale_dispute(work);
-        assert!(job.items[&work].dispute.is_none());
-        let dependencies = job.item_inputs(work).expect("joined");
-        add_dispute(&mut job, work, dependencies);
-        job.drop_stale_dispute(work);
-        assert!(job.items[&work].dispute.is_some());
-        job.abandon_aggregated_opening("its inputs have changed");
-        assert!(job.items[&work].dispute.is_none());
-    }
-
-    #[test]
-    fn an_expired_lease_of_an_abandoned_step_counts_against_no_node() {
-        for abandoned in [false, true] {
-            let mut job = job_done_through(WorkKind::Open);
-            let work = Work::new(WorkKind::Joint, 0);
-            assert_eq!(start_step(&mut job, b"first"), Some(0));
-            let mut state = State::new(POLICY);
-            state.jobs.insert(ID, job);
-            state.queue.push(ID);
-            let models = BTreeSet::from([MODEL]);
-            state.apply(
-                1,
-                Input::NodeJoined {
-                    node: THIRD_NODE,
-                    models,
-                    cores: 1,
-                    held: BTreeSet::new(),
-                },
-            );
-            let [epoch] = state.leases.of_item(ID, work)[..] else {
-                panic!("not leased")
-            };
-            if let Some(job) = state.jobs.get_mut(&ID).filter(|_| abandoned) {
-                job.abandon_aggregated_opening("given up");
-                assert_eq!(start_step(job, b"another"), Some(0));
-            }
-            let effects: Vec<Effect> = [90, 180]
-                .into_iter()
-                .flat_map(|now_ms| state.apply(now_ms, Input::Tick))
-                .collect();
-            assert!(
-                effects.iter().any(|effect| matches!(
-                    effect,
-                    Effect::Notify {
-                        event: JobEvent::Lost { .. },
-                        ..
-                    }
-                )),
-                "{effects:?}"
-            );
-            assert!(!state.leases.is_live(epoch));
-            assert_eq!(
-                state.jobs[&ID].items[&work].lost_nodes.is_empty(),
-                abandoned
-            );
-            assert_eq!(state.audit(), Ok(()));
-        }
     }
 
     /// Returns the nodes quarantined after `verdict` on a proof that was disputed under the same
@@ -504,7 +405,7 @@ mod tests {
                 other_dependencies
             },
         );
-        job.item_entry(work).candidate = Some(CandidateResult {
+        job.item_mut(work).unwrap().candidate = Some(CandidateResult {
             epoch,
             record,
             core_us: 1,

@@ -80,9 +80,7 @@ pub struct JobView {
     pub finishing: bool,
     /// Time since which no node has been able to work on the job.
     pub waiting_since_ms: Option<u64>,
-    /// Core-microseconds of accepted results, in the order of [`WorkKind::ALL`] (forward, commit,
-    /// prove, open); steps of the aggregated opening (the single opening of mode 2) count as
-    /// openings.
+    /// Core-microseconds of accepted results, in the order of [`WorkKind::ALL`].
     pub core_us: [u64; WorkKind::ALL.len()],
 }
 
@@ -219,19 +217,9 @@ impl State {
             segments: job.segments,
             items: items.collect(),
             challenged: job.current_challenge().is_some(),
-            finishing: job
-                .pending_finish
-                .as_ref()
-                .is_some_and(|request| request.joint.is_none()),
+            finishing: job.is_finishing,
             waiting_since_ms: job.waiting_since_ms,
-            core_us: WorkKind::ALL.map(|kind| {
-                let aggregated_core_us = if kind == WorkKind::Open {
-                    job.core_us(WorkKind::Joint)
-                } else {
-                    0
-                };
-                job.core_us(kind).saturating_add(aggregated_core_us)
-            }),
+            core_us: WorkKind::ALL.map(|kind| job.core_us(kind)),
         }
     }
 

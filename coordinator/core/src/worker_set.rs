@@ -79,8 +79,8 @@ impl WorkerSet {
     }
 
     /// Returns the node's rank: the code of the earliest kind of work that is unfinished on its
-    /// assigned segments. The kinds are numbered from 0 in the order forward, commit, prove, open
-    /// and joint. A node with no unfinished work has `NO_WORK_RANK`, the highest rank.
+    /// assigned segments. The kinds are numbered from 0 in the order forward, commit and prove.
+    /// A node with no unfinished work has `NO_WORK_RANK`, the highest rank.
     pub(super) fn rank(&self, node: NodeId) -> u8 {
         self.ranks.get(&node).copied().unwrap_or(NO_WORK_RANK)
     }
@@ -91,7 +91,7 @@ impl WorkerSet {
         &self,
         rank: u8,
     ) -> impl Iterator<Item = (u8, impl Iterator<Item = (u64, NodeId)>)> {
-        let ranks = (rank..=WorkKind::Joint.code()).chain([NO_WORK_RANK]);
+        let ranks = (rank..=WorkKind::Prove.code()).chain([NO_WORK_RANK]);
         let lower = (Reverse(u64::MAX), NodeId(0));
         let upper = (Reverse(0), NodeId(u32::MAX));
         ranks.map(move |rank| {

@@ -167,7 +167,6 @@ impl KeyFile {
     ///
     /// # Errors
     /// As [`Self::read`].
-    #[doc(hidden)]
     pub fn monthly_tokens(&self) -> Result<BTreeMap<String, u64>, KeysError> {
         Ok(self.read_content()?.monthly_tokens)
     }
@@ -176,7 +175,6 @@ impl KeyFile {
     ///
     /// # Errors
     /// As [`Self::revoke`].
-    #[doc(hidden)]
     pub fn set_monthly_tokens(
         &self,
         id_or_name: &str,

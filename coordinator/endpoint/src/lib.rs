@@ -39,7 +39,6 @@ pub mod seed;
 mod server;
 mod service;
 mod settings;
-#[doc(hidden)]
 pub mod shared;
 mod slots;
 mod structured;
@@ -47,7 +46,6 @@ mod token_limit;
 mod tree;
 pub mod upstream;
 mod usage;
-#[doc(hidden)]
 pub mod web;
 
 pub use cluster::ClusterGeneration;
@@ -55,17 +53,13 @@ pub use config::{EndpointConfig, EndpointError, Prove, Sampling};
 pub use engine::{EncodeError, encode};
 pub use id::{ProofId, random};
 pub use model::{Model, ServedModel};
-#[doc(hidden)]
 pub use obelysk_response::reply::{DefaultSampling, VerifierLevel};
 pub use obelysk_response::reply::{Dialect, messages};
-#[doc(hidden)]
 pub use rebuild::prompt_warnings;
 pub use rebuild::{RebuildError, rebuild_prompt, rebuild_prompt_with, skipped_parameters};
 pub use sampling_json::SamplingJson;
 pub use server::{Endpoint, EndpointOptions};
-#[doc(hidden)]
 pub use service::ProofBudget;
-#[doc(hidden)]
 pub use settings::{EndpointSettings, SamplingSetting};
 pub use token_limit::EARLIER_DEFAULT_TOKENS;
 pub use tree::Tree;

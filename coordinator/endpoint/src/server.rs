@@ -74,44 +74,31 @@ pub struct EndpointOptions {
     /// `max_tokens` is set.
     pub memory_tokens: BTreeMap<String, usize>,
     /// Likewise for answers with continued proofs, whose links need less memory than one proof.
-    #[doc(hidden)]
     pub continued_memory_tokens: BTreeMap<String, usize>,
     /// The bodies of requests whose prompts every client may inherit, by the files that hold them.
-    #[doc(hidden)]
     pub public_prompts: BTreeMap<PathBuf, Vec<u8>>,
     /// The size of the prefix cache of each model that generates in this process. With 0, a cluster
     /// reuses no prefixes either.
     pub prefix_cache_bytes: usize,
-    /// Whether every answer gets the proof that release 0.2.0 makes, even if no client asks for it.
-    pub released_proofs: bool,
     /// The sampling of requests without a temperature, by model name.
     pub default_sampling: BTreeMap<String, DefaultSampling>,
     /// The number of proofs in flight at the start, if not all provers are to work.
-    #[doc(hidden)]
     pub max_in_flight: Option<usize>,
     /// The address of a port for `/metrics` and the health checks, which need no key there.
-    #[doc(hidden)]
     pub metrics_listen: Option<SocketAddr>,
     /// The limit on the size of the stored proofs.
-    #[doc(hidden)]
     pub max_proof_bytes: Option<u64>,
     /// The cluster on which the prover depends.
-    #[doc(hidden)]
     pub proving_cluster: Option<Dialer>,
     /// The state that the folder has joined, if several servers share one.
-    #[doc(hidden)]
     pub shared: Option<SharedState>,
     /// The key lists of the models whose proofs the prover compresses on demand.
-    #[doc(hidden)]
     pub key_lists: Vec<KeyList>,
     /// The names of the models whose weights are neither published nor hidden. No API key may use them.
-    #[doc(hidden)]
     pub private_models: BTreeSet<String>,
     /// The reason why a model gives no new answers, by its name. Its logged ones are still proved.
-    #[doc(hidden)]
     pub misread_models: BTreeMap<String, String>,
     /// The limit of each model that has only so many proofs, by its id.
-    #[doc(hidden)]
     pub proof_budgets: BTreeMap<Digest, ProofBudget>,
 }
 
@@ -191,7 +178,6 @@ impl Endpoint {
             continued_memory_tokens,
             public_prompts,
             prefix_cache_bytes,
-            released_proofs,
             default_sampling,
             max_in_flight,
             metrics_listen,
@@ -289,7 +275,7 @@ impl Endpoint {
             &lines,
             &model_ids,
             batching,
-            released_proofs,
+            false,
         )?;
         let usage = Arc::new(MonthlyUsage::of_log(lines.iter().map(|(line, _)| line)));
         drop(lines);
@@ -397,7 +383,6 @@ impl Endpoint {
     }
 
     /// Returns the address of the port for monitoring, if there is one.
-    #[doc(hidden)]
     #[must_use]
     pub const fn metrics_address(&self) -> Option<SocketAddr> {
         self.metrics_address
@@ -417,7 +402,6 @@ impl Endpoint {
     }
 
     /// Returns the proof queue, to watch and to limit.
-    #[doc(hidden)]
     #[must_use]
     pub fn proof_queue(&self) -> ProofQueue {
         ProofQueue(self.proofs.clone())

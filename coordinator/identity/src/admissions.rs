@@ -134,7 +134,6 @@ impl Admissions {
     }
 
     /// Returns the key of the tickets with which nodes download weights from any coordinator.
-    #[doc(hidden)]
     #[must_use]
     pub fn ticket_key(&self) -> [u8; 32] {
         let context = "obelysk 2027-01 tickets for weights";
@@ -349,7 +348,6 @@ impl Admissions {
     ///
     /// # Errors
     /// As [`Self::new_admin`].
-    #[doc(hidden)]
     pub fn own_admin(&self, addresses: Vec<String>) -> Result<Credential, AdmissionError> {
         let lifetime_s = 20 * ADMIN_CERT_LIFETIME_S;
         self.add_admin(self.authority.certify_admin_for(addresses, lifetime_s)?)
@@ -434,7 +432,6 @@ impl Admissions {
     /// # Errors
     /// [`AdmissionError`]: the request is invalid, its key is no valid client's, or the state cannot be
     /// persisted.
-    #[doc(hidden)]
     pub fn renew_client(
         &self,
         csr: &[u8],

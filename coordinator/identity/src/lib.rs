@@ -19,7 +19,6 @@ pub use admissions::{Admissions, TokenRequest};
 pub use authority::{ADMIN_CERT_LIFETIME_S, Authority, SERVER_CERT_LIFETIME_S, is_renewal_due};
 pub use ledger::LedgerStorage;
 pub use obelysk_coordinator_core::ledger::Document;
-#[doc(hidden)]
 pub use registry::Applicant;
 pub use registry::{
     AdmissionError, ClientRecord, MAX_SKEW_S, Member, Registry, TokenRecord, UNLIMITED_USES,

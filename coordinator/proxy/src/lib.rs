@@ -28,13 +28,8 @@ mod unproved;
 mod upstream;
 mod verify;
 
-#[doc(hidden)]
 pub use args::ProxyArgs;
-#[doc(hidden)]
 pub use error::StartError;
-#[doc(hidden)]
 pub use model::TrustedModel;
-#[doc(hidden)]
 pub use proxy::Severity;
-#[doc(hidden)]
 pub use start::{Listening, start};

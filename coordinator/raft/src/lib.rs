@@ -17,7 +17,6 @@ mod logger;
 pub mod member;
 mod peers;
 mod reconfiguration;
-#[doc(hidden)]
 pub mod salvage;
 pub mod storage;
 pub mod transport;
@@ -34,9 +33,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use obelysk_coordinator_consensus::watchdog::{Watchdog, publish_role, wait_for_reply};
-use obelysk_coordinator_consensus::{Consensus, LOG_FORMAT, Machine, Proposal, ProposeError, Role};
+use obelysk_coordinator_consensus::{Consensus, Machine, Proposal, ProposeError, Role};
 use obelysk_net::error::TransportError;
-use obelysk_net::transport::{ANNOUNCED_LOG_FORMAT, listen_peers};
+use obelysk_net::transport::listen_peers;
 use obelysk_net::watch::WatchExt as _;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::sync::{oneshot, watch};
@@ -47,14 +46,10 @@ use member::{Change, ChangeError, Member, Members};
 pub use peers::PeerStatus;
 use storage::{Store, StoreError};
 use transport::Links;
-#[doc(hidden)]
 pub use transport::PeerServices;
 pub use transport::{Dialler, PeerIdentity, PeerRequestHandler};
 pub use validation::InvalidMessage;
 use wire::FormError;
-
-// A new log format needs a new ALPN name.
-const _: () = assert!(ANNOUNCED_LOG_FORMAT == LOG_FORMAT);
 
 /// Capacity of a member's event queue. When it is full, messages are dropped and proposals fail
 /// with an unknown outcome.
@@ -287,13 +282,11 @@ impl RaftConsensus {
 
     /// Sets the services that need a running coordinator, which starts after its Raft member. Only the
     /// first call has an effect.
-    #[doc(hidden)]
     pub fn set_services(&self, services: Arc<dyn PeerServices>) {
         let _ = self.services.set(services);
     }
 
     /// Returns those services, once they are set.
-    #[doc(hidden)]
     #[must_use]
     pub fn services(&self) -> Option<Arc<dyn PeerServices>> {
         self.services.get().cloned()
@@ -323,18 +316,8 @@ impl RaftConsensus {
         let mut status = self.dialler.peers.get(id);
         if id == self.me.id() {
             status.is_live = !matches!(self.role.get(), Role::Stopped { .. });
-            status.log_format = Some(LOG_FORMAT);
         }
         status
-    }
-
-    /// Returns the highest log format that all voters and learners read; see [`LOG_FORMAT`]. A
-    /// member that has not connected to this process counts as 1, and one that is down counts as
-    /// it did last. Does not block.
-    #[must_use]
-    pub fn lowest_log_format(&self) -> u32 {
-        let format = |member: &Member| self.peer(member.id()).log_format.unwrap_or(1);
-        self.membership.get().all().map(format).min().unwrap_or(1)
     }
 
     /// Sends a membership event to the driver thread and waits for its reply.

@@ -11,8 +11,6 @@ pub struct PeerStatus {
     /// Whether the member answers. A leader notices its loss after two seconds, and the others when
     /// their connections to it time out.
     pub is_live: bool,
-    /// The log format that it announced on its latest connection, or `None` before the first.
-    pub log_format: Option<u32>,
     /// Whether a coordinator of another cluster answers at its address.
     pub is_foreign: bool,
     pub(crate) is_connected: bool,

@@ -21,8 +21,8 @@ use obelysk_net::transport::rustls::pki_types::CertificateDer;
 use obelysk_net::transport::rustls::server::{ClientHello, ResolvesServerCert};
 use obelysk_net::transport::rustls::sign::CertifiedKey;
 use obelysk_net::transport::{
-    CLOSE_PROTOCOL, ClientIdentity, Fingerprint, ServerTls, common_log_format, connect_peer,
-    connection_error, public_key, read_message, receive_blob, send_chunks, write_message,
+    CLOSE_PROTOCOL, ClientIdentity, Fingerprint, ServerTls, connect_peer, connection_error,
+    public_key, read_message, receive_blob, send_chunks, write_message,
 };
 use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::wire::{
@@ -167,7 +167,6 @@ pub trait PeerRequestHandler: fmt::Debug + Send + Sync {
 }
 
 /// The named services that a running coordinator offers the other members.
-#[doc(hidden)]
 pub trait PeerServices: Send + Sync {
     /// Serves one stream to its end, or refuses it if the name is unknown.
     fn serve(
@@ -248,13 +247,6 @@ impl Shared {
         directory
             .get(&id_of(key))
             .is_some_and(|member| member.key == *key)
-    }
-
-    /// Records the format from a new connection in either direction, so that a member that was
-    /// rolled back counts as such before it can receive an entry.
-    fn record_log_format(&self, id: u64, connection: &Connection) {
-        let format = common_log_format(connection);
-        self.peers.update(id, |peer| peer.log_format = Some(format));
     }
 
     /// Queues an event for the driver. If the member is busy and the queue is full, the event is
@@ -398,7 +390,6 @@ async fn run_link(
         let error = match dial(&endpoint, &shared.identity, &member).await {
             Ok(connection) => {
                 let started = Instant::now();
-                shared.record_log_format(member.id(), &connection);
                 shared.peers.update(member.id(), |peer| {
                     peer.is_connected = true;
                     peer.is_foreign = false;
@@ -591,7 +582,6 @@ async fn serve_connection(shared: &Shared, incoming: Incoming) -> Result<(), Tra
         connection.close(CLOSE_PROTOCOL, NOT_A_MEMBER.as_bytes());
         return Ok(());
     };
-    shared.record_log_format(id_of(&key), &connection);
     loop {
         let stream = tokio::select! {
             stream = connection.accept_uni() => stream.map_err(|e| connection_error(&e))?,

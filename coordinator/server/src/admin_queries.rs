@@ -11,15 +11,15 @@ use obelysk_coordinator_identity::AdmissionError;
 use obelysk_net::engine::WorkKind;
 use obelysk_net::identity::{NodeKeyId, unix_now};
 use obelysk_protocol::wire::{
-    AdminDone, BlobRef, ItemEntry, ItemPhase, JobEntry, JobItems, JobLog, JobState, Jobs, LogEntry,
-    MAX_PAGE, MAX_TEXT_BYTES, Message, NodeState, Status, WorkerEntry, Workers,
+    BlobRef, ItemEntry, ItemPhase, JobEntry, JobItems, JobLog, JobState, Jobs, LogEntry, MAX_PAGE,
+    MAX_TEXT_BYTES, Message, NodeState, Status, WorkerEntry, Workers,
 };
 
 use crate::commands::{ClusterSnapshot, Command, NodeSummary};
 use crate::observer::{Entry, JobRecord};
 use crate::replies::clip;
 use crate::shared::Shared;
-use crate::{client_jobs, delivery, tasks};
+use crate::{delivery, tasks};
 
 /// The failure reason reported for a job that was in progress when the coordinator stopped.
 const INTERRUPTED: &str = "the coordinator stopped before the job ended; submit it again";
@@ -32,7 +32,6 @@ pub(super) const fn is_query(message: &Message) -> bool {
             | Message::WorkersAfter(_)
             | Message::JobsAfter(_)
             | Message::JobItemsGet(_)
-            | Message::JobCancel(_)
             | Message::JobLogAfter(_)
     )
 }
@@ -66,17 +65,6 @@ pub(super) async fn answer(
                 items: job
                     .map(|job| items_page(job, get.segment))
                     .unwrap_or_default(),
-            }))
-        }
-        Message::JobCancel(target) => {
-            let job = JobId(target.job);
-            if !is_running(shared, &snapshot, job) {
-                return Err(AdmissionError::NoSuch(format!("job {job} in progress")));
-            }
-            tracing::warn!(%job, "cancelled by an administrator");
-            (client_jobs::request_cancellation(shared, job).await).map_err(|_| stopped_error())?;
-            Ok(Message::AdminDone(AdminDone {
-                text: format!("job {job} is cancelled"),
             }))
         }
         Message::JobLogAfter(after) => {
@@ -291,7 +279,8 @@ fn all_jobs(shared: &Shared, snapshot: &ClusterSnapshot) -> BTreeMap<JobId, JobE
                 .get(&job.job)
                 .map_or(0, |record| record.summary.submitted_unix_s),
             ended_unix_s: 0,
-            accepted: WorkKind::ALL.map(|kind| job.accepted(kind)),
+            // A piece includes its group's opening.
+            accepted: WorkKind::ALL.map(|kind| job.accepted(kind.min(WorkKind::Prove))),
             core_us: job.core_us,
             left_ms: time_left_ms.unwrap_or(u64::MAX),
             proof: BlobRef::of(&[]),

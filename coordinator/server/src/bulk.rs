@@ -37,8 +37,8 @@ pub(super) async fn grant_access(
     message: &mut Message,
 ) -> Result<(), TransportError> {
     if let Message::Assign(assign) = message {
-        // A new leader may not have read the registration yet. Without it, a group's index
-        // would be read as a segment's, and the node would get another item's secrets.
+        // A new leader may not have read the registration yet. Without it, the node would get
+        // no weights, and all of the job's secrets.
         shared
             .models
             .load_registration(&shared.checker, assign.model)
@@ -50,16 +50,9 @@ pub(super) async fn grant_access(
             grants.record_assignment(message);
             return Ok(());
         }
-        let segments = match super::groups::weights_of(shared, assign) {
-            Some(segments) => segments,
-            None => {
-                let segment = super::long_jobs::weights_of(shared, assign)
-                    .await
-                    .map_err(temporarily_unavailable)?;
-                segment..segment + 1
-            }
-        };
-        grants.grant_segments(assign.model, segments);
+        if let Some(segments) = super::groups::weights_of(shared, assign) {
+            grants.grant_segments(assign.model, segments);
+        }
     }
     // `divides` is true for a model whose weights are hidden, or that is not known yet.
     if let Message::Assign(assign) = message
@@ -72,10 +65,8 @@ pub(super) async fn grant_access(
             .map_err(temporarily_unavailable)?;
         // If the specification is lost, the job fails anyway.
         if let Some(share) = full_spec.map_or(Some(Vec::new()), |full_spec| {
-            match shared.checker.groups(&full_spec) {
-                Some(groups) => groups.share(assign.segment),
-                None => shared.checker.share(&full_spec, assign.segment),
-            }
+            let job = shared.checker.job(&full_spec);
+            job.map_or(Some(Vec::new()), |job| job.share(assign.segment))
         }) {
             assign.spec = grants.store_share(share);
         }
@@ -208,7 +199,7 @@ pub(super) async fn receive_result(
     }
     // The node reconnected before it received the confirmation that the whole result had arrived.
     if let Some(job) = shared.store.bind_result(epoch, node, blob)
-        && shared.store.has_result(epoch, job, blob)
+        && shared.store.has_result(job, blob)
     {
         return confirm_stored(&mut send, blob).await;
     }
@@ -300,16 +291,11 @@ async fn receive_chunks(
             });
         }
         let missing_bytes = blob.length.saturating_sub(received_bytes);
-        let is_transient = shared.store.is_transient(epoch) && shared.store.stays_in_memory(blob);
-        let fits = if is_transient {
-            Ok(())
-        } else {
-            upload.reserve_space(
-                &shared.store,
-                missing_bytes,
-                shared.partial_blobs.free_bytes_for(blob),
-            )
-        };
+        let fits = upload.reserve_space(
+            &shared.store,
+            missing_bytes,
+            shared.partial_blobs.free_bytes_for(blob),
+        );
         is_out_of_space = fits.is_err();
         fits.map_err(|error| TransportError::Refused {
             reason: error.to_string(),
@@ -359,23 +345,16 @@ async fn store_result(
     received: CompleteBlob,
 ) -> Result<(), Refusal> {
     let store = &shared.store;
-    let is_transient = store.is_transient(epoch) && store.stays_in_memory(blob);
-    // A transient result lives only in memory, so there is no other storage to wait for.
     let to_refusal = |error: StoreError| Refusal {
-        retry: !is_transient && store.can_retry(),
+        retry: store.can_retry(),
         reason: error.to_string(),
     };
     // Wait for space here, so that the node need not upload the result again.
     let started = Instant::now();
     let is_leased = || store.is_leased(epoch);
-    // Reserve space before the file is read into memory. A transient result reserves its own.
+    // Reserve space before the file is read into memory.
     let reservation = loop {
-        let reserved = if is_transient {
-            Ok(None)
-        } else {
-            store.reserve_memory(blob).await
-        };
-        match reserved {
+        match store.reserve_memory(blob).await {
             Ok(reservation) if is_leased() => break reservation,
             // The lease ended in the meantime, perhaps to free space.
             Ok(_) => return Err(to_refusal(StoreError::Over)),
@@ -410,9 +389,6 @@ async fn store_result(
         reason: "the coordinator failed; see its log".to_owned(),
     };
     let bytes = read.unwrap_or_else(|_| Err(panicked()))?;
-    if is_transient {
-        return store.put_transient(job, blob, bytes).map_err(to_refusal);
-    }
     store
         .save_with_retry(
             job,

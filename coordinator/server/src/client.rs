@@ -4,7 +4,7 @@
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use obelysk_coordinator_core::{DEFAULT_PRIORITY, JobId};
+use obelysk_coordinator_core::JobId;
 use obelysk_net::error::TransportError;
 use obelysk_net::service::jobs::MAX_SMALL_SPEC_BYTES;
 use obelysk_net::submit::JobResult;
@@ -21,7 +21,7 @@ use obelysk_protocol::wire::{
 
 use crate::accounts::Owner;
 use crate::config::CoordinatorError;
-use crate::jobs::{JobRequest, new_submission_key};
+use crate::jobs::JobRequest;
 use crate::large_specs::{MAX_UPLOAD_TIME, SpecRefusal, SpecSlot, upload_timeout};
 use crate::limits::REQUEST_TIMEOUT;
 use crate::raft_membership;
@@ -155,9 +155,8 @@ async fn run_job(
 ) -> Result<(), TransportError> {
     let (spec_ref, model, key, priority) = match read_submission(recv, blobs).await? {
         Some(Message::SubmitOnce(submit)) => {
-            (submit.spec, submit.model, Some(submit.key), submit.priority)
+            (submit.spec, submit.model, submit.key, submit.priority)
         }
-        Some(Message::Submit(submit)) => (submit.spec, submit.model, None, DEFAULT_PRIORITY),
         Some(other) => {
             return Err(TransportError::Unexpected {
                 expected: "a job",
@@ -174,14 +173,13 @@ async fn run_job(
         )
         .await;
     };
-    let job_key = key.map_or_else(new_submission_key, Ok);
     let submitted = async move {
         let UploadedSpec { bytes, _slot } = spec;
         let request = JobRequest {
             spec: bytes,
             model,
             priority,
-            key: job_key?,
+            key,
             program,
             owner,
             is_detached: false,
@@ -232,11 +230,10 @@ async fn run_job(
                 None => break,
             },
             error = connection.closed() => {
-                // A deliberate close cancels the job. After a lost connection the job continues, if
-                // the client has a key to reconnect with.
+                // A deliberate close cancels the job. After a lost connection the job continues.
                 let is_deliberate = matches!(error, ConnectionError::ApplicationClosed(_));
                 let is_detached = shared.accounts.job(JobId(job)).is_some_and(|record| record.is_detached);
-                if (key.is_none() || is_deliberate) && !is_detached && waiter.is_only() {
+                if is_deliberate && !is_detached && waiter.is_only() {
                     handle.cancel().await;
                 }
                 return Err(connection_error(&error));

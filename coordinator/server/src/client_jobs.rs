@@ -386,7 +386,7 @@ fn status(shared: &Shared, job: JobId, states: &BTreeMap<JobId, JobState>) -> Op
 }
 
 fn add_time(status: &mut JobStatus, kind: WorkKind, core_us: u64) {
-    // The further steps of earlier formats count as openings.
+    // The joint steps of a stored job count as openings.
     let total = &mut status.core_us[usize::from(kind.min(WorkKind::Open).code())];
     *total = total.saturating_add(core_us);
 }
@@ -402,6 +402,8 @@ fn status_in_ledger(ledger: &Ledger, job: JobId) -> Option<JobStatus> {
                 *accepted += 1;
             }
         }
+        // A piece includes its group's opening.
+        status.accepted[WorkKind::Open as usize] = status.accepted[WorkKind::Prove as usize];
         return Some(status);
     }
     let ended = ledger.ended(job)?;

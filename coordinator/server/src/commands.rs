@@ -66,8 +66,6 @@ pub(super) enum Command {
         requirements: (u8, Vec<u64>),
         /// The estimated cost of each group. It is empty for a job without groups.
         estimate: Vec<ItemEstimates>,
-        /// Whether nodes before release 0.3.0 cannot read the specification.
-        needs_upgraded_nodes: bool,
         /// The states that it reads and leaves, if it is a link of a continued proof.
         link: Option<LinkStates>,
         /// The first forward results and their authors, if generation already computed them.
@@ -87,11 +85,6 @@ pub(super) enum Command {
         gpu_bytes: u64,
         /// The number of GPUs that a lease occupies, if `gpu_bytes` is not 0.
         gpus: u16,
-        can_prove_groups: bool,
-    },
-    /// Nodes before release 0.3.0 cannot read a job that this leader took over.
-    RequireUpgradedNodes {
-        job: JobId,
     },
     /// Sets the estimated cost of a job that this leader took over.
     SetEstimate {
@@ -112,7 +105,7 @@ pub(super) enum Command {
     /// Requests the memory to which a model's links are cut, or the reason why there can be none.
     GetLinkMemory {
         model: [u8; 32],
-        reply: oneshot::Sender<Result<u64, String>>,
+        reply: oneshot::Sender<u64>,
     },
     /// A job's pieces cannot be assembled, because this group's does not continue from the one
     /// before it.

@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use obelysk_net::engine::{Checker, Verdict, WorkKind};
+use obelysk_net::engine::{Checker, GroupWork, Verdict, WorkKind};
 use obelysk_protocol::wire::BlobRef;
 use serde::{Deserialize, Serialize};
 
@@ -321,14 +321,12 @@ impl Case {
         })
     }
 
-    /// Repeats the check. Returns `None` if the manifest names an unknown kind of work.
+    /// Repeats the check. Returns `None` if the manifest names no item of a group, or the checker
+    /// lacks the job's model.
     #[must_use]
     pub fn judge(&self, checker: &dyn Checker) -> Option<Verdict> {
-        // `ALL` lists only the kinds that every job has, so the aggregated opening of mode 2 is
-        // added.
-        let kind = WorkKind::ALL
+        let kind = WorkKind::OF_GROUP
             .into_iter()
-            .chain([WorkKind::Joint])
             .find(|kind| kind.name() == self.charge.kind)?;
         let Exhibits {
             spec,
@@ -337,7 +335,14 @@ impl Case {
             output,
         } = &self.exhibits;
         let inputs: Vec<&[u8]> = inputs.iter().map(Vec::as_slice).collect();
-        Some(checker.check(spec, kind, self.charge.segment, &inputs, extra, output))
+        let job = checker.job(spec).ok()?;
+        Some(job.check(
+            GroupWork::from_kind(kind)?,
+            self.charge.segment,
+            &inputs,
+            extra,
+            output,
+        ))
     }
 }
 

@@ -118,20 +118,17 @@ impl Handle {
     }
 
     /// Lets this coordinator run detached registrations whenever it is the leader.
-    #[doc(hidden)]
     pub fn register_with(&self, registrar: Arc<dyn Registrar>) {
         let _ = self.shared.tasks.registrar.set(registrar);
     }
 
     /// Lets models with hidden weights generate on the nodes. Call it only if this process has started
     /// all nodes and is their only client, because generating takes no permit.
-    #[doc(hidden)]
     pub fn generate_with_hidden_weights(&self) {
         (self.shared.generates_hidden).store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// Limits the size of the proofs that this coordinator retains while it is the leader.
-    #[doc(hidden)]
     pub fn set_max_retained_bytes(&self, bytes: u64) {
         self.shared.accounts.set_max_retained_bytes(bytes);
     }
@@ -218,9 +215,8 @@ impl Handle {
     ///
     /// # Errors
     /// [`CoordinatorError`] if a node cannot prove links, or the coordinator does not lead.
-    #[doc(hidden)]
     pub async fn link_memory(&self, model: [u8; 32]) -> Result<u64, CoordinatorError> {
-        (self.shared.link_memory(model).await?).map_err(CoordinatorError::Job)
+        self.shared.link_memory(model).await
     }
 
     /// Says goodbye to all nodes and stops. Jobs in progress end with

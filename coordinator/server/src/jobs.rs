@@ -16,7 +16,7 @@ use crate::peer_checks::Plan;
 use crate::progress::{Progress, Watcher};
 use crate::shared::Shared;
 use crate::store::StoreError;
-use crate::{delivery, links, long_jobs, model_format, write_health};
+use crate::{delivery, links, long_jobs, write_health};
 
 /// A job to open.
 pub(super) struct JobRequest<'a> {
@@ -46,13 +46,8 @@ impl CoordinatorError {
 impl Shared {
     /// Admits a job, here or on a follower.
     async fn plan(&self, model: [u8; 32], spec: &[u8]) -> Result<Plan, CoordinatorError> {
-        let has_groups = self.checker.groups(spec).is_some();
-        if !has_groups {
-            return Ok(Plan {
-                groups: self.checker.segments(spec)?,
-                estimate: Vec::new(),
-            });
-        }
+        // A follower need not be asked about a job that cannot be read.
+        self.checker.job(spec)?;
         let mut turn = self.peer_checks.take_turn(spec.len() as u64);
         if let Some(plan) = turn.plan(model, spec).await {
             return Ok(plan);
@@ -62,12 +57,13 @@ impl Shared {
         let observer = self.observer.clone();
         let spec = spec.to_vec();
         let plan = tokio::task::spawn_blocking(move || {
-            let job = checker.groups(&spec)?;
-            Some(observer.time_check_step("admit", || Plan::of(&*job)))
+            let job = checker.job(&spec)?;
+            observer.time_check_step("admit", || Plan::of(&*job))
         });
         let failed = "the coordinator's checker failed; report this with its log";
-        let plan = plan.await.ok().flatten();
-        Ok(plan.ok_or_else(|| CoordinatorError::Job(failed.to_owned()))??)
+        Ok(plan
+            .await
+            .map_err(|_| CoordinatorError::Job(failed.to_owned()))??)
     }
 
     /// Opens a job, or finds the job already opened with this idempotency key. Returns once the job
@@ -94,27 +90,8 @@ impl Shared {
             let text = format!("it has {segments} segments; 1 to {MAX_SEGMENTS} can be proved");
             return Err(obelysk_net::engine::CheckError::Spec(text).into());
         }
-        // A job with hidden weights (one that has a permit ticket) whose specification has no
-        // per-segment shares would be sent to nodes unsplit, and nodes that have only segment keys
-        // cannot use it.
-        let is_unsplit =
-            self.checker.ticket(&spec).is_some() && self.checker.share(&spec, 0).is_none();
-        if is_unsplit
-            && self
-                .models
-                .has_segment_keys(model)
-                .await
-                .map_err(|e| CoordinatorError::NotLeading(e.to_string()))?
-        {
-            let text = "it was written by an earlier release, which assumes that every node has \
-                        the model's secret; upgrade the client";
-            return Err(obelysk_net::engine::CheckError::Spec(text.to_owned()).into());
-        }
         long_jobs::check_state_size(self, &model, &spec)?;
-        let peak_bytes = match self.checker.groups(&spec) {
-            Some(groups) => groups.peak_bytes(),
-            None => self.checker.peak_bytes(&spec),
-        };
+        let peak_bytes = self.checker.job(&spec)?.peak_bytes();
         let blob = BlobRef::of(&spec);
         let job_id_preimage = [&blob.digest[..], &model[..], &request.key[..]].concat();
         let job = JobId(BlobRef::of(&job_id_preimage).digest);
@@ -131,8 +108,6 @@ impl Shared {
         if let Some(link) = link.filter(|_| !already_submitted) {
             self.require_states(model, link).await?;
         }
-        let needs_upgraded_nodes =
-            link.is_some() || (input.as_ref()).is_some_and(model_format::needs_upgraded_nodes);
         let new_job = NewJob {
             id: job,
             owner,
@@ -182,7 +157,6 @@ impl Shared {
             segments,
             requirements,
             estimate,
-            needs_upgraded_nodes,
             link,
             forward_results,
             watcher,

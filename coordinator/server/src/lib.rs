@@ -49,10 +49,8 @@ mod link_test;
 mod links;
 mod long_jobs;
 mod memory_budget;
-mod model_format;
 mod models;
 mod observer;
-#[doc(hidden)]
 pub mod overview;
 mod peer_checks;
 mod peer_services;
@@ -60,7 +58,6 @@ mod progress;
 mod raft_membership;
 mod reachability;
 mod records;
-#[doc(hidden)]
 pub mod recovery;
 pub mod relay_access;
 mod relay_keys;
@@ -83,27 +80,22 @@ mod team_service;
 mod team_uploads;
 mod write_health;
 
-#[doc(hidden)]
 pub use accounts::is_cancellation;
 pub use config::{CoordinatorConfig, CoordinatorError, LocalConfig, SubmitSettings};
 pub use delivery::admission::{AUDIT_CLIENT, SERVE_CLIENT, STARKNET_CLIENT};
 pub use delivery::checkpoints::Checkpoints;
-#[doc(hidden)]
 pub use delivery::checkpoints::Fee;
 pub use delivery::destination::{Delivery, Destination};
 pub use delivery::state::SubmissionStatus;
 pub use delivery::status::SUBMISSIONS_SERVICE;
-#[doc(hidden)]
 pub use generation::placement_plan;
 pub use handle::Handle;
 pub use jobs::JobHandle;
 pub use observer::{DONE, Entry, FAILED, Id, JobSummary, Replay, replay};
 pub use progress::{JobResult, Phase, Progress};
-#[doc(hidden)]
 pub use raft_membership::STANDALONE_REFUSAL;
 pub use startup::Coordinator;
 pub use state::CoordinatorState;
 pub use store::StoreError;
 pub use submit::{Submitter, submit_remote, submit_remote_as};
-#[doc(hidden)]
 pub use tasks::state::Registrar;

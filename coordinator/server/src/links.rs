@@ -12,7 +12,7 @@ use crate::shared::Shared;
 /// Returns the states that a job reads and leaves if it is a link, with names that only its owner has.
 /// Otherwise a client could confirm a guess of another's text, by whether the cluster has its states.
 pub(super) fn states_of(checker: &dyn Checker, spec: &[u8], owner: Owner) -> Option<LinkStates> {
-    let states = checker.groups(spec)?.link()?;
+    let states = checker.job(spec).ok()?.link()?;
     let name = |text: [u8; 32]| BlobRef::of(&[owner.share_id(), text].concat()).digest;
     Some(LinkStates {
         parent: states.parent.map(name),
@@ -39,11 +39,8 @@ impl Shared {
         Err(CheckError::Spec(STATE_MISSING.to_owned()).into())
     }
 
-    /// Returns the memory to which a model's links are cut, or the reason why the nodes cannot prove any.
-    pub(super) async fn link_memory(
-        &self,
-        model: [u8; 32],
-    ) -> Result<Result<u64, String>, CoordinatorError> {
+    /// Returns the memory to which a model's links are cut.
+    pub(super) async fn link_memory(&self, model: [u8; 32]) -> Result<u64, CoordinatorError> {
         let command = |reply| Command::GetLinkMemory { model, reply };
         self.ask_scheduler(command).await
     }

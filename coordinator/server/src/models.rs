@@ -443,18 +443,6 @@ impl PublishedModels {
         self.readable_models().await.iter().any(permits)
     }
 
-    /// Returns whether a model with hidden weights is published with per-segment keys, and
-    /// therefore without the owner's secret.
-    ///
-    /// # Errors
-    /// The model's manifest cannot be read.
-    pub(super) async fn has_segment_keys(&self, model: [u8; 32]) -> Result<bool, PublishError> {
-        let Some(manifest_ref) = self.manifest_ref(model) else {
-            return Ok(false);
-        };
-        Ok(self.manifest(manifest_ref).await?.key(0).is_some())
-    }
-
     /// Loads a model's registration into the checker, so that it can check the model's jobs. Does
     /// nothing if the checker already has it, or if the model is not published or not usable.
     ///

@@ -83,7 +83,7 @@ async fn check(
     let observer = shared.observer.clone();
     let run = move || {
         let _permit = permit;
-        let job = checker.groups(request.spec(&payload)?)?;
+        let job = checker.job(request.spec(&payload)?).ok()?;
         observer.time_check_step("for_leader", || request.run(&*job, &payload))
     };
     let answer = tokio::task::spawn_blocking(run).await.ok().flatten();

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use obelysk_coordinator_core::{JobEvent, JobId, NodeId, Report};
-use obelysk_net::engine::WorkKind;
 use tokio::sync::{mpsc, oneshot};
 
 pub use obelysk_net::submit::{JobResult, Phase};
@@ -58,8 +57,6 @@ pub(super) struct Watcher {
     result: oneshot::Sender<Result<JobResult, String>>,
     started: Instant,
     phase: CurrentPhase,
-    /// The time of the last event.
-    last_event_at: Instant,
 }
 
 pub(super) type WatcherReceivers = (
@@ -83,7 +80,6 @@ impl Watcher {
                     done: 0,
                     total: 0,
                 },
-                last_event_at: now,
             },
             (event_receiver, result_receiver),
         )
@@ -91,7 +87,6 @@ impl Watcher {
 
     /// Updates the current phase from a scheduler event and sends the submitter a [`Progress`].
     pub(super) fn notify(&mut self, event: &JobEvent, node_name: &dyn Fn(NodeId) -> String) {
-        self.last_event_at = Instant::now();
         let (node, text) = match event {
             JobEvent::Accepted {
                 work,
@@ -99,11 +94,7 @@ impl Watcher {
                 done,
                 total,
             } => {
-                // The aggregated opening (mode 2) is counted in steps, not in the nodes' parts of
-                // each step.
-                if work.kind != WorkKind::Joint {
-                    self.enter_phase(work.kind.name(), *done, *total);
-                }
+                self.enter_phase(work.kind.name(), *done, *total);
                 (Some(*node), String::new())
             }
             JobEvent::Challenged => {
@@ -112,10 +103,6 @@ impl Watcher {
             }
             JobEvent::Finishing => {
                 self.enter_phase("finish", 0, 1);
-                (None, String::new())
-            }
-            JobEvent::Joining { number } => {
-                self.enter_phase("joint", *number, *number + 1);
                 (None, String::new())
             }
             JobEvent::Redo { work, reason } => (None, format!("{work} is done again: {reason}")),
@@ -196,15 +183,7 @@ impl Watcher {
 
     /// Sends the submitter the job's result, with the time spent in each phase.
     pub(super) fn send_result(self, job: JobId, outcome: Result<ProvedJob, String>) {
-        // A job in mode 2 can end in the joint phase, in which case finishing took only the time
-        // since the last event.
-        let in_aggregated_opening = self.phase.name == WorkKind::Joint.name();
-        let finish_s = if in_aggregated_opening {
-            self.last_event_at.elapsed()
-        } else {
-            self.phase.since.elapsed()
-        }
-        .as_secs_f64();
+        let finish_s = self.phase.since.elapsed().as_secs_f64();
         let total_s = self.started.elapsed().as_secs_f64();
         let result = outcome.map(
             |ProvedJob {

@@ -64,7 +64,7 @@ struct Probes {
     follower: u64,
     is_follower_open: bool,
     clock_offset_s: Option<i64>,
-    /// `None` if the follower gave no answer, as those before release 0.2.2 do.
+    /// `None` if the follower gave no answer.
     is_leader_open: Option<bool>,
 }
 
@@ -153,26 +153,6 @@ async fn ask_follower(connections: &PeerConnections, follower: &Member, own: u64
     service::receive(&mut recv, 0).await.ok()??.0
 }
 
-/// Returns whether every other member has this service, which those of earlier releases lack.
-pub(crate) async fn are_all_current(raft: &RaftConsensus) -> bool {
-    let connections = PeerConnections::new(raft.dialler());
-    let membership = raft.membership().get();
-    let others: Vec<Member> = (membership.all().filter(|it| *it != raft.me()).cloned()).collect();
-    for member in others {
-        let question = async {
-            let connection = connections.connect(&member).await.ok()?;
-            service::open(&connection, SERVICE).await.ok()
-        };
-        if !matches!(
-            tokio::time::timeout(ANSWER_TIMEOUT, question).await,
-            Ok(Some(_))
-        ) {
-            return false;
-        }
-    }
-    true
-}
-
 /// Probes a member's port for the leader. The address comes from the log, never from the request.
 pub(crate) async fn answer_leader(
     raft: Option<&RaftConsensus>,
@@ -213,7 +193,7 @@ mod tests {
         assert_eq!(closed(&[(true, Some(false)), (true, Some(false))]), [1]);
         assert_eq!(closed(&[(true, Some(false)), (false, None)]), [1, 3]);
         assert_eq!(closed(&[(false, Some(true)), (true, Some(false))]), [2]);
-        // No advertised address works from inside, or the followers are too old to ask.
+        // No advertised address works from inside.
         assert!(closed(&[(false, Some(false)), (false, Some(false))]).is_empty());
         assert!(closed(&[(true, None), (true, None)]).is_empty());
     }

@@ -1,36 +1,23 @@
 //! Stores small JSON values that survive a change of leader.
 //!
 //! A change is visible at once, and waits in the leader's memory for the next commit. It is dropped
-//! if the term ends before that. Coordinators of log format 1 would stop at such an entry, so
-//! nothing is committed while one of them is a member.
+//! if the term ends before that.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use obelysk_coordinator_consensus::{Consensus, ProposeError, Role};
 use obelysk_coordinator_core::ledger::{RecordChanges, SharedLedger, encode_records};
-use obelysk_coordinator_raft::RaftConsensus;
 use obelysk_net::watch::WatchExt as _;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
 use crate::state::CoordinatorState;
-
-/// The first log format that has records.
-const RECORDS_FORMAT: u32 = 2;
 
 /// A kind of record. A later release may add keys to its JSON.
 pub(crate) trait Record: Serialize + DeserializeOwned {
     /// The prefix of its keys in the ledger, such as `jobs-1`. A changed meaning needs a new one.
     const TABLE: &'static str;
-}
-
-/// Shows later leaders that all members could read records, even if one of them is down by then.
-#[derive(Serialize, Deserialize)]
-struct LogFormat(u32);
-
-impl Record for LogFormat {
-    const TABLE: &'static str = "log-format";
 }
 
 /// The changes that are not committed yet.
@@ -45,7 +32,6 @@ struct Uncommitted {
 pub(crate) struct Records {
     ledger: SharedLedger,
     consensus: Arc<dyn Consensus>,
-    raft: Option<Arc<RaftConsensus>>,
     uncommitted: Mutex<Uncommitted>,
     /// Commits take turns, so that an older value cannot overwrite a newer one.
     commit_turn: tokio::sync::Mutex<()>,
@@ -62,7 +48,6 @@ impl Records {
         Self {
             ledger: state.ledger.clone(),
             consensus: state.consensus.clone(),
-            raft: state.members.clone(),
             uncommitted: Mutex::default(),
             commit_turn: tokio::sync::Mutex::default(),
         }
@@ -90,26 +75,11 @@ impl Records {
         }
     }
 
-    /// Returns whether changes can be committed, which needs every member to read them.
-    pub(crate) fn is_durable(&self) -> bool {
-        self.ledger.lock().has_records()
-            || (self.raft.as_ref()).is_none_or(|raft| raft.lowest_log_format() >= RECORDS_FORMAT)
-    }
-
-    /// Commits all changes so far, unless [`Self::is_durable`] forbids it.
+    /// Commits all changes so far.
     pub(crate) async fn commit(&self) -> Result<(), ProposeError> {
         let _turn = self.commit_turn.lock().await;
-        if !self.is_durable() {
-            // The ledger has no record yet, so there is nothing to delete in it.
-            let uncommitted = &mut self.lock().uncommitted.changes;
-            uncommitted.retain(|_, value| !value.is_empty());
-            return Ok(());
-        }
         let (term, changes) = {
-            let mut records = self.lock();
-            if self.raft.is_some() && records.get::<LogFormat>("").is_none() {
-                records.set("", &LogFormat(RECORDS_FORMAT));
-            }
+            let records = self.lock();
             let Uncommitted { term, changes } = &*records.uncommitted;
             (*term, changes.clone())
         };
@@ -126,7 +96,6 @@ impl Records {
 }
 
 /// Encodes a change as log entries, for a caller that proposes it together with other entries.
-/// [`Records::is_durable`] must hold.
 pub(crate) fn log_entries<T: Record>(key: &str, value: &T) -> Option<Vec<Vec<u8>>> {
     let change = (
         format!("{}/{key}", T::TABLE),

@@ -8,17 +8,16 @@ mod check_blobs;
 pub(crate) mod checks;
 pub(crate) mod context;
 mod departures;
-mod earlier_formats;
 mod effects;
 mod gpus;
 mod groups;
 mod membership;
 mod owners;
 mod reruns;
+mod restored_jobs;
 mod retention;
 mod snapshot;
 mod supply;
-mod upgrades;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -215,6 +214,7 @@ impl Scheduler {
         tokio::pin!(unfit);
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+        self.examine_restored_models();
         if let Some(referee) = self.referee.clone() {
             let models = referee.models().into_iter().collect();
             self.feed(Input::NodeJoined {
@@ -226,7 +226,7 @@ impl Scheduler {
         }
         let own_role = Role::Leader { term: self.term };
         let exit_reason = loop {
-            self.mark_restored_models();
+            self.examine_restored_models();
             let has_capacity = !self.effects.is_full();
             tokio::select! {
                 committed = self.effects.wait_for_commit() => match committed {
@@ -388,21 +388,19 @@ impl Scheduler {
                 node,
                 gpu_bytes,
                 gpus,
-                can_prove_groups,
             } => {
-                self.describe_node(node, gpu_bytes, can_prove_groups);
+                self.describe_node(node, gpu_bytes);
                 if let Some(record) = self.nodes.get_mut(&node) {
                     record.offer.gpus = gpus;
                 }
             }
-            Command::RequireUpgradedNodes { job } => self.state.require_upgraded_nodes(job),
             Command::SetEstimate { job, estimate } => self.set_estimate(job, estimate),
             Command::MarkLink { job, link } => self.state.mark_link(job, link),
             Command::CanContinue { model, text, reply } => {
                 let _ = reply.send(self.state.can_continue(&model, &text));
             }
             Command::GetLinkMemory { model, reply } => {
-                let _ = reply.send(self.link_memory(&model));
+                let _ = reply.send(self.state.link_memory(&model));
             }
             Command::Supply(command) => self.handle_supply_command(command),
             Command::Gpu(command) => self.handle_gpu_command(command),
@@ -472,13 +470,12 @@ impl Scheduler {
                 segments,
                 requirements: (priority, peak_bytes),
                 estimate,
-                needs_upgraded_nodes,
                 link,
                 forward_results,
                 watcher,
                 opened,
             } => {
-                self.prepare_groups(model, &watcher);
+                self.report_idle_nodes(model, &watcher);
                 let watchers = self.watchers.entry(job).or_default();
                 watchers.retain(|watcher| !watcher.is_closed());
                 if watchers.len() < MAX_WATCHERS {
@@ -501,9 +498,6 @@ impl Scheduler {
                 if forward_results.is_text_attributed {
                     self.state.attribute_text_to_last_stage(job);
                 }
-                if needs_upgraded_nodes {
-                    self.state.require_upgraded_nodes(job);
-                }
                 if let Some(link) = link {
                     self.state.mark_link(job, link);
                 }
@@ -513,10 +507,6 @@ impl Scheduler {
                     spec,
                     segments,
                 });
-                let watcher = self.watchers.get(&job).and_then(|all| all.last());
-                if let Some((watcher, advice)) = watcher.zip(self.upgrade_advice(job)) {
-                    watcher.note(advice);
-                }
             }
         }
         let connected = self

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use obelysk_coordinator_identity::AdmissionError;
 use obelysk_net::service::{
-    self, ServiceError, accounts, backlog, catalog, generate, gpu, jobs, placement, score, stages,
-    supply, task_jobs, tasks, teams, weights,
+    self, ServiceError, accounts, backlog, catalog, generate, gpu, jobs, placement, stages, supply,
+    task_jobs, teams, weights,
 };
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 
@@ -31,18 +31,6 @@ pub(super) async fn serve(
     let _ = send.finish();
 }
 
-/// Returns whether a service generates or scores text.
-pub(super) fn is_generation(name: &str) -> bool {
-    matches!(
-        name,
-        generate::SERVICE
-            | generate::MASKED_SERVICE
-            | generate::FREE_MASKS_SERVICE
-            | generate::DECODING_SERVICE
-            | score::SERVICE
-    )
-}
-
 async fn dispatch(
     shared: &Arc<Shared>,
     name: &str,
@@ -54,10 +42,10 @@ async fn dispatch(
         return service::refuse(send, &error.to_string(), true).await;
     }
     match (name, caller.owner()) {
-        (supply::SERVICE | supply::LINKS_SERVICE | supply::AUTOSCALER_SERVICE, _) => {
+        (supply::SERVICE, _) => {
             return crate::supply::service::serve(shared, &caller, send, recv).await;
         }
-        (jobs::SERVICE | jobs::LARGE_SPEC_SERVICE, Some(owner)) => {
+        (jobs::SERVICE, Some(owner)) => {
             return client_jobs::serve(shared, owner, send, recv).await;
         }
         (backlog::SERVICE, Some(owner)) => {
@@ -66,7 +54,7 @@ async fn dispatch(
         (task_jobs::SERVICE, Some(owner)) => {
             return crate::tasks::service::serve(shared, owner, send, recv).await;
         }
-        (accounts::SERVICE | accounts::MODEL_USAGE_SERVICE, Some(owner)) => {
+        (accounts::SERVICE, Some(owner)) => {
             return crate::accounts::service::serve(
                 &shared.accounts,
                 &shared.models,
@@ -82,7 +70,7 @@ async fn dispatch(
         (catalog::SERVICE, Some(owner)) => {
             return super::catalog::serve(shared, owner, send, recv).await;
         }
-        (_, Some(owner)) if is_generation(name) => {
+        (generate::SERVICE, Some(owner)) => {
             return generation::clients::serve_generate(shared, owner, send, recv).await;
         }
         _ => {}
@@ -94,15 +82,11 @@ async fn dispatch(
         (gpu::SERVICE, Caller::Node(node)) => {
             crate::calibration::service::serve(shared, &node, send, recv).await
         }
-        (
-            tasks::SERVICE | tasks::FURTHER_NODE_SERVICE | task_jobs::NODE_SERVICE,
-            Caller::Node(node),
-        ) => super::tasks::worker::serve(shared, &node, send, recv).await,
-        (tasks::SERVICE, Caller::Admin(_)) => {
-            super::tasks::earlier_clients::serve(shared, send, recv).await
+        (task_jobs::NODE_SERVICE, Caller::Node(node)) => {
+            super::tasks::worker::serve(shared, &node, send, recv).await
         }
         (transfer::SERVICE, Caller::Admin(key)) => transfer::serve(shared, key, send, recv).await,
-        (tasks::SERVICE | transfer::SERVICE | overview::SERVICE, Caller::Client(_)) => {
+        (transfer::SERVICE | overview::SERVICE, Caller::Client(_)) => {
             service::refuse(send, &AdmissionError::NotAdmin.to_string(), false).await
         }
         (stages::SERVICE, Caller::Node(node)) => {

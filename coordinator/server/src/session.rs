@@ -20,7 +20,7 @@ use obelysk_net::transport::{
     raise_limits_for_member, read_message, write_message,
 };
 use obelysk_protocol::wire::{
-    ALPN_JOIN, Goodbye, Hello, Message, Models, NodeHello, Welcome, WireError, WorkKind,
+    ALPN_JOIN, Goodbye, Message, Models, NodeHello, Welcome, WireError, WorkKind,
 };
 use tokio::sync::{broadcast, mpsc};
 
@@ -174,12 +174,6 @@ async fn dispatch_connection(
         }
         Err(error) => return Err(error),
     };
-    let message = match message {
-        // Nodes of the previous release send this hello. Their memory is unknown and they cannot be
-        // calibrated.
-        Message::Hello(hello) => Message::NodeHello(upgrade_legacy_hello(hello)),
-        other => other,
-    };
     if !raft_membership::is_served_by_followers(&message)
         && let Some(coordinators) = half_open_slot.unless_evicted(shared.redirect()).await?
     {
@@ -327,7 +321,7 @@ async fn serve_client_service(
         }
     };
     // An administrator's own requests for text must not use up the connections for administration.
-    let admin_slot = (owner == Owner::Administrator && !services::is_generation(name))
+    let admin_slot = (owner == Owner::Administrator && name != service::generate::SERVICE)
         .then(|| shared.admin_slots.try_acquire().ok())
         .flatten();
     let client_slot = (admin_slot.is_none())
@@ -421,26 +415,6 @@ async fn read_first_request(
     Err(TransportError::Lost(
         "the peer sent nothing but leader queries".to_owned(),
     ))
-}
-
-fn upgrade_legacy_hello(hello: Hello) -> NodeHello {
-    let Hello {
-        name,
-        identity,
-        cores,
-        models,
-        held,
-    } = hello;
-    NodeHello {
-        name,
-        identity,
-        cores,
-        memory_bytes: 0,
-        free_bytes: 0,
-        release: String::new(),
-        models,
-        held,
-    }
 }
 
 /// Calibrates a node, joins it to the scheduler, and relays messages until the session ends.

@@ -101,8 +101,6 @@ struct UploadPermission {
     job: JobId,
     /// The one result that may be uploaded, once the node has offered it.
     result: Option<BlobRef>,
-    /// Whether the result is transient, and therefore held only in memory.
-    is_transient: bool,
     /// Number of streams on which the result is currently being uploaded.
     upload_streams: u8,
 }
@@ -183,13 +181,8 @@ const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(4);
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
-/// Transient blobs must leave one part in this many of the memory budget free for results in
-/// transit.
-const IN_TRANSIT_DIVISOR: u64 = 4;
-/// Maximum size of a transient blob. A larger blob of the aggregated opening (mode 2), such as a
-/// node's share of the linear combination of committed rows, is written to the durable store
-/// instead of staying in memory.
-const MAX_TRANSIENT_BYTES: u64 = 1 << 20;
+/// A larger blob is sent from the durable store in chunks, instead of being read into memory.
+const MAX_BUFFERED_BYTES: u64 = 1 << 20;
 
 /// A disk with less free space than this counts as full, whatever the size of the blob.
 pub(super) const MIN_FREE_BYTES: u64 = 16 << 20;
@@ -335,7 +328,7 @@ impl Store {
         _reservation: Option<MemoryReservation>,
     ) -> Result<(), StoreError> {
         let Some(backing) = self.backing.as_ref().filter(|_| blob.length > 0) else {
-            return self.put_transient(job, blob, bytes);
+            return self.put_in_memory(job, blob, bytes);
         };
         self.write(backing, job, blob, backing.blobs.put_as(blob, bytes.into()))
             .await
@@ -430,7 +423,7 @@ impl Store {
     /// or the term ends. It does not wait for memory, because the bytes are already allocated.
     pub(super) fn put(&self, job: JobId, blob: BlobRef, bytes: Vec<u8>) -> Result<(), StoreError> {
         let Some(backing) = &self.backing else {
-            return self.put_transient(job, blob, bytes);
+            return self.put_in_memory(job, blob, bytes);
         };
         let is_job_open = || backing.ledger.lock().open_jobs().any(|(id, _)| id == job);
         backing.block_on(self.save_with_retry(
@@ -443,22 +436,9 @@ impl Store {
         ))
     }
 
-    /// Returns whether a blob that need not outlive this leader should be stored with
-    /// [`Store::put_transient`]. Otherwise it is stored like any result.
-    pub(super) fn stays_in_memory(&self, blob: BlobRef) -> bool {
-        let inner = self.inner();
-        let fits = blob.length <= MAX_TRANSIENT_BYTES
-            && inner.memory_bytes + blob.length
-                <= memory_budget::blob_bytes(inner.memory_limit) / IN_TRANSIT_DIVISOR;
-        fits || self.backing.is_none()
-    }
-
-    /// Holds bytes in memory until the job or the process ends. Use it for blobs that a new leader
-    /// recomputes.
-    ///
-    /// Callers keep to the memory budget by asking [`Store::stays_in_memory`] first. The limits
-    /// here are looser, so that concurrent callers that have all been told yes do not fail.
-    pub(super) fn put_transient(
+    /// Holds bytes in memory until the job or the process ends. It is for empty blobs, and for a
+    /// coordinator without a durable store.
+    fn put_in_memory(
         &self,
         job: JobId,
         blob: BlobRef,
@@ -469,27 +449,7 @@ impl Store {
             slot.owners.insert(job);
             return Ok(());
         }
-        let max_bytes = inner.memory_limit
-            - if self.backing.is_some() {
-                inner.memory_limit / IN_TRANSIT_DIVISOR
-            } else {
-                0
-            };
-        if inner.memory_bytes.saturating_add(blob.length) > max_bytes {
-            return Err(StoreError::Full {
-                limit: inner.memory_limit,
-            });
-        }
-        // A task that is waiting for memory takes all free permits in the meantime, so a small
-        // amount is allowed without a reservation.
-        let reservation = self
-            .backing
-            .as_ref()
-            .and_then(|backing| backing.memory.try_reserve(blob));
-        if reservation.is_none()
-            && self.backing.is_some()
-            && inner.memory_bytes + blob.length > inner.memory_limit / IN_TRANSIT_DIVISOR
-        {
+        if inner.memory_bytes.saturating_add(blob.length) > inner.memory_limit {
             return Err(StoreError::Full {
                 limit: inner.memory_limit,
             });
@@ -499,7 +459,7 @@ impl Store {
             blob,
             BlobEntry {
                 bytes: Some(bytes.into()),
-                reservation,
+                reservation: None,
                 owners: BTreeSet::from([job]),
             },
         );
@@ -546,7 +506,7 @@ impl Store {
         if let Some(backing) = self
             .backing
             .as_ref()
-            .filter(|_| blob.length > MAX_TRANSIENT_BYTES && self.in_memory(blob).is_none())
+            .filter(|_| blob.length > MAX_BUFFERED_BYTES && self.in_memory(blob).is_none())
             && let Ok(source) = backing.blobs.source(blob).await
         {
             return Ok(Some(source));
@@ -747,25 +707,8 @@ impl Store {
                 node,
                 job,
                 result: None,
-                is_transient: false,
                 upload_streams: 0,
             });
-    }
-
-    /// Marks this lease's result as transient: it need not outlive the leader, so
-    /// [`Store::put_transient`] is enough.
-    pub(super) fn mark_transient(&self, epoch: u64) {
-        if let Some(grant) = self.inner().leases.get_mut(&epoch) {
-            grant.is_transient = true;
-        }
-    }
-
-    /// Returns whether this lease's result is transient.
-    pub(super) fn is_transient(&self, epoch: u64) -> bool {
-        self.inner()
-            .leases
-            .get(&epoch)
-            .is_some_and(|grant| grant.is_transient)
     }
 
     pub(super) fn end_lease(&self, epoch: u64) {
@@ -797,16 +740,11 @@ impl Store {
         (*grant.result.get_or_insert(result) == result).then_some(grant.job)
     }
 
-    /// Returns whether the job already has this result, stored as durably as this lease requires.
-    pub(super) fn has_result(&self, epoch: u64, job: JobId, result: BlobRef) -> bool {
+    /// Returns whether the job already has this result, as durably as the store can make it.
+    pub(super) fn has_result(&self, job: JobId, result: BlobRef) -> bool {
         let inner = self.inner();
-        let transient = inner
-            .leases
-            .get(&epoch)
-            .is_some_and(|grant| grant.is_transient);
         let durable_enough = |slot: &BlobEntry| {
-            slot.owners.contains(&job)
-                && (transient || self.backing.is_none() || slot.bytes.is_none())
+            slot.owners.contains(&job) && (self.backing.is_none() || slot.bytes.is_none())
         };
         inner.blobs.get(&result).is_some_and(durable_enough)
     }

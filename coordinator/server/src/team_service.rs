@@ -14,7 +14,6 @@ use obelysk_net::transport::quinn::{RecvStream, SendStream};
 
 use crate::accounts::{Membership, Owner};
 use crate::limits::REQUEST_TIMEOUT;
-use crate::reachability::are_all_current;
 use crate::records::Record;
 use crate::shared::Shared;
 
@@ -29,11 +28,6 @@ enum RequestError {
     NotRenewed,
     #[error("give at most {MAX_MODELS} models, each by its name on the cluster or by its id")]
     Models,
-    #[error(
-        "every coordinator must be running this release, or one of them might lead without applying \
-         the change; see `obelysk coordinator members`"
-    )]
-    OldMembers,
     #[error("{0}; repeat the command")]
     Log(#[from] ProposeError),
     #[error("the coordinator stops; repeat the command")]
@@ -93,14 +87,6 @@ async fn answer(shared: &Arc<Shared>, caller: Owner, request: Request, payload: 
 }
 
 async fn store<T: Record + Sync>(shared: &Shared, key: NodeKeyId, record: &T) -> Answer {
-    if let Some(raft) = &shared.raft
-        && !are_all_current(raft).await
-    {
-        return Err(RequestError::OldMembers);
-    }
-    if !shared.accounts.is_durable() {
-        return Err(RequestError::OldMembers);
-    }
     shared.accounts.store(&key.to_string(), record).await?;
     Ok((Response::Done, Vec::new()))
 }

@@ -158,7 +158,7 @@ pub struct DemoArgs {
     #[arg(long)]
     pub text: Option<String>,
     /// Prove a text in two steps, of which the second covers only its new tokens. The built-in
-    /// model is then registered in the default format, as `pocket-int16`.
+    /// model is then registered as `pocket-int16`.
     #[arg(long, conflicts_with = "mode")]
     pub continued: bool,
     /// Maximum number of tokens to generate.
@@ -191,14 +191,6 @@ pub struct DemoArgs {
 /// Parses a token count from 1 to the maximum of a proof of a whole text.
 pub fn parse_token_count(text: &str) -> Result<usize, String> {
     parse_tokens_up_to(obelysk_protocol::circuit::passes::MAX_LONG_TOKENS, text)
-}
-
-/// Parses a token count from 1 to the maximum of a continued proof.
-pub fn parse_text_length(text: &str) -> Result<usize, String> {
-    parse_tokens_up_to(
-        obelysk_protocol::circuit::continued::MAX_CONTINUED_TOKENS,
-        text,
-    )
 }
 
 fn parse_tokens_up_to(max: usize, text: &str) -> Result<usize, String> {
@@ -328,17 +320,14 @@ pub enum ModelCommand {
         #[arg(long, value_enum)]
         precision: Option<crate::cli::model::register::Precision>,
         /// If an int16 decoder diverges by more than 0.001 nats, try the finer values of --basis and
-        /// --precision, and keep the best. It may change the model id [default: only for families that
-        /// were added after release 0.2.1].
+        /// --precision, and keep the best. It may change the model id [default: only for families with
+        /// finer defaults, such as Qwen3.5].
         #[arg(long)]
         try_finer: bool,
         /// Cut each layer of an int16 decoder into slices of at most N weights, so that no machine
         /// needs a whole layer. It changes the model id [default: 1073741824].
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
         slice_weights: Option<u64>,
-        /// Registration format of a 16-bit decoder [default: 3].
-        #[arg(long, hide = true, value_enum)]
-        format: Option<crate::cli::model::register::Format>,
         /// Ignored: a model is named when it is registered.
         #[arg(long, hide = true)]
         name: Option<String>,
@@ -417,25 +406,27 @@ pub struct RegisterArgs {
     pub name: Option<String>,
     /// Choose the advanced options that suit a purpose, and print the limits of the resulting
     /// model. Separate several purposes with commas.
-    #[arg(long = "for", value_enum, value_name = "PURPOSE", value_delimiter = ',', conflicts_with_all = ["suite", "codewords"])]
+    #[arg(
+        long = "for",
+        value_enum,
+        value_name = "PURPOSE",
+        value_delimiter = ',',
+        conflicts_with = "suite"
+    )]
     pub purposes: Vec<obelysk_sdk::Purpose>,
     /// Replace an existing model with the same name.
     #[arg(long)]
     pub replace: bool,
-    /// Whether to store the encoded weights on disk or recompute them during proving.
-    #[arg(long, hide = true, value_enum, default_value_t = CodewordStorage::Auto)]
-    pub codewords: CodewordStorage,
     /// Hash function of the model's proofs. A contract needs poseidon252, which is much slower to
     /// prove; `--for starknet` selects it.
     #[arg(long, value_enum, default_value_t = Suite::Blake2s)]
     pub suite: Suite,
-    /// Precision of a decoder's weights [default: int16 where the architecture allows it; for a
-    /// contract, int8 where the model allows it].
+    /// Precision of a decoder's weights [default: int16; a registered name keeps int8].
     #[arg(long, value_enum)]
     pub weights: Option<Weights>,
     /// Keep the weights private: neither the registration nor the proofs reveal them. Requires
     /// a decoder with int16 weights.
-    #[arg(long, conflicts_with_all = ["suite", "weights", "codewords"])]
+    #[arg(long, conflicts_with_all = ["suite", "weights"])]
     pub hidden: bool,
     /// Accept an integer model whose output differs substantially from the original's. The
     /// fidelity report shows by how much.
@@ -457,34 +448,26 @@ pub struct RegisterArgs {
     #[arg(long, value_enum)]
     pub precision: Option<crate::cli::model::register::Precision>,
     /// If an int16 decoder diverges by more than 0.001 nats, try the finer values of --basis and
-    /// --precision, and keep the best. It may change the model id [default: only for families that
-    /// were added after release 0.2.1].
+    /// --precision, and keep the best. It may change the model id [default: only for families with
+    /// finer defaults, such as Qwen3.5].
     #[arg(long)]
     pub try_finer: bool,
     /// Precision of an int16 decoder's attention weights. Choose fine for texts beyond 4,096 tokens.
-    /// It changes the model id [default: standard, but fine where possible for families that were
-    /// added after release 0.2.1].
+    /// It changes the model id [default: standard, but fine where possible for families with
+    /// finer defaults].
     #[arg(long, value_enum)]
     pub attention: Option<obelysk_sdk::Attention>,
     /// Cut each layer of an int16 decoder into slices of at most N weights, so that no machine
     /// needs a whole layer. It changes the model id [default: 1073741824].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub slice_weights: Option<u64>,
-    /// Registration format of a 16-bit decoder. An integer model keeps its existing format, as
-    /// does a registered name unless you pass `--replace` [default: 3].
-    #[arg(long, hide = true, value_enum, conflicts_with = "hidden")]
-    pub format: Option<crate::cli::model::register::Format>,
     /// Security level in bits. At 110, a proof of more than 4,096 tokens can have a few bits fewer. It
     /// changes the model id.
     #[arg(long, value_enum, value_name = "BITS", default_value = "100")]
     pub security: crate::cli::model::register::Security,
-    /// Merkle trees of the weights and of proofs. A registered name keeps its trees unless you pass
-    /// `--replace` [default: groups, or the default of the home folder's release].
-    #[arg(long, hide = true, value_enum)]
-    pub trees: Option<crate::cli::model::register::Trees>,
     /// Number of groups to divide the layers into. One node proves each group, so more groups let
-    /// more nodes work on one proof, but make it larger. It changes the model id [default: 2 to 4;
-    /// above a billion weights, one for every 3 to 5 layers].
+    /// more nodes work on one proof, but make it larger. 1 gives two, except for a contract. It
+    /// changes the model id [default: 2 to 4; above a billion weights, one for every 3 to 5 layers].
     #[arg(long, value_name = "N")]
     pub groups: Option<std::num::NonZeroUsize>,
     /// Give shared trees rows of 2^N cells. Longer rows make the proofs of large models smaller,
@@ -625,7 +608,7 @@ pub struct ProveArgs {
     pub draft: crate::cli::common::generation_device::DraftArgs,
     /// Proof mode. 1: each segment opens its own commitments. 2: one opening covers all segments,
     /// which gives a smaller proof. 0: like 1, but with the segments chained in order (for
-    /// compatibility; on a cluster only with layer groups). Joint trees have one opening in every
+    /// compatibility). Joint trees have one opening in every
     /// mode, and layer groups, which are joint trees too, one each [default: 2 with joint trees,
     /// otherwise 1].
     #[arg(long, hide = true, value_parser = clap::value_parser!(u8).range(0..=2))]
@@ -809,7 +792,7 @@ pub struct VerifyArgs {
     pub ended: bool,
     /// Accept sampled answers with any temperature and seed. Prints a warning,
     /// because a prover that chooses the seed can try many and pick the answer.
-    #[arg(long = "sampled", alias = "drawn", conflicts_with = "temperature")]
+    #[arg(long = "sampled", conflicts_with = "temperature")]
     pub drawn: bool,
     /// Require this sampling temperature; 0 requires greedy decoding.
     #[arg(long, value_name = "T", value_parser = parse_temperature)]

@@ -11,18 +11,19 @@
 mod args;
 mod cluster;
 mod common;
-mod earlier_formats;
 mod features;
 mod help;
 mod model;
-mod old_spellings;
 mod output_files;
+mod pipeline_spellings;
 mod proving;
 #[cfg(feature = "serve")]
 mod serving;
 mod starknet;
 mod start;
+mod stored;
 mod tools;
+mod ungrouped;
 
 use args::{Cli, Command, CoordinatorCommand, LogFormat, NodeCommand};
 use cluster::command::ClusterCommand;
@@ -36,8 +37,6 @@ use output_files::CommandFiles;
 #[cfg(feature = "serve")]
 use serving::relay::args::RelayCommand;
 use std::process::ExitCode;
-#[cfg(feature = "tools")]
-use tools::bench::args::BenchCommand;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
@@ -95,11 +94,6 @@ fn reports_progress(command: &Command) -> bool {
             invocation.0.command(),
             ShieldedCommand::Pool(PoolCommand::Relay(_))
         ),
-        // The parent process reports for the child processes of this benchmark.
-        #[cfg(feature = "tools")]
-        Command::Bench(args) => {
-            !matches!(&args.command, Some(BenchCommand::Transfer(args)) if args.side.is_some())
-        }
         _ => true,
     }
 }

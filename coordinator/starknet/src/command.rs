@@ -24,7 +24,6 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 
 mod account;
-#[doc(hidden)]
 pub mod answers;
 mod contract;
 mod cost;
@@ -38,17 +37,14 @@ mod verdict;
 pub use account::{AccountCommand, CreateArgs, DeployAccountArgs, ImportArgs};
 pub use contract::{CallArgs, ContractCommand, InvokeArgs};
 pub use key::{key_of_lengths, key_report};
-#[doc(hidden)]
 pub use publish::publish_answers;
 pub use publish::publish_compressed;
 pub use record::RecordArgs;
 pub use report::{completion_report, describe_transaction, dry_run_report};
 pub use submission::{check_compressed, register_and_deliver, submit};
-#[doc(hidden)]
 pub use submission::{check_compressed_verifier, check_funds, report_if_verified};
 pub use verdict::VerdictArgs;
 
-#[doc(hidden)]
 pub use crate::arguments::parse_arguments;
 
 /// Environment variable with the URL of the RPC node.
@@ -475,7 +471,6 @@ impl PayArgs {
     ///
     /// # Errors
     /// Fails like [`Self::load`] and [`NodeArgs::connect`].
-    #[doc(hidden)]
     pub fn sender<'a>(&'a self, home: &'a Path) -> RpcFuture<'a, Sender> {
         Box::pin(async move {
             Ok(Sender {

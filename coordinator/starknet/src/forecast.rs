@@ -7,7 +7,7 @@
 //! a few percent. A call that exceeds a transaction's calldata or gas limit is reported, but still
 //! included in the totals; one with too much calldata is counted as if it could be split.
 
-mod earlier_formats;
+mod ungrouped;
 
 use crate::ChainError;
 use crate::fee::MAX_L2_GAS;
@@ -75,7 +75,7 @@ impl Forecast {
     pub fn new(model: &Registered, shape: &Shape) -> Result<Self, ChainError> {
         let mut model = model.clone();
         if model.suite() != Poseidon252::ID {
-            model = earlier_formats::for_contract(model)?;
+            model = ungrouped::for_contract(model)?;
         }
         model.opening().validate().map_err(input_error)?;
         let programs = programs(&model, shape).map_err(input_error)?;

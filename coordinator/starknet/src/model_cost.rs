@@ -106,7 +106,7 @@ impl JobCost {
         for ((label, felts), &gas) in forecast.calls.iter().zip(forecast.call_gas()) {
             let remedy = match label.as_str() {
                 JOIN_LABEL if self.is_lower_bound => continue,
-                JOIN_LABEL => "register the model with --trees joint",
+                JOIN_LABEL => "register the model with --for starknet",
                 _ => SHORTEN,
             };
             if *felts > MAX_CALL {

@@ -14,17 +14,6 @@ use std::path::Path;
 /// Address of [`VERIFIER`] on every network where it is deployed.
 pub const VERIFIER_ADDRESS: &str =
     "0x6515d620b8597daf04bc17c57f4773691f0e1daf1f21c8963e1ac05785e95e3";
-/// Addresses of the verifiers that earlier releases published, newest first. None of them accepts
-/// layer groups or divided segments, and only the newest accepts joint trees.
-pub const EARLIER_ADDRESSES: &[&str] = &[
-    "0x64760b4afb4b400b0650f3cea4d3162cfa3fa94f342a92f8a8b9ff3e92dfb8c",
-    "0x3c57fa209a1cea9ed42fd1ed41d785f949edbde41f07d863509d5b818d23506",
-    FORMER_ADDRESS,
-];
-/// Address of the first verifier that was published. It accepts only the first version of the
-/// on-chain encoding of models.
-pub const FORMER_ADDRESS: &str =
-    "0x35622cfb63f5c58434509583504786a33407bafa058934de49704c923bfb77d";
 /// Address of [`COMPRESSED_VERIFIER`] on every network where it is deployed.
 pub const COMPRESSED_ADDRESS: &str =
     "0xd137ab535dfe104e5d93933a0f54117abf12fca54bc8ed18e97577c73b6de7";

@@ -7,17 +7,15 @@
 //! model proves nothing, whatever its name.
 
 pub mod compressed;
-mod earlier_formats;
+mod ungrouped;
 
 use crate::ChainError;
 use crate::abi::{Abi, DecodedEvent};
 use crate::chain::Chain;
 use crate::fee::MAX_L2_GAS;
-use crate::release::{EARLIER_ADDRESSES, VERIFIER_ADDRESS};
+use crate::release::VERIFIER_ADDRESS;
 use crate::session::Step;
-use crate::terminal::note;
 use crate::transaction::Call;
-use earlier_formats::EarlierEncoding;
 use obelysk_protocol::chain::calls::{
     self, ContractCall, Limits, MAX_CARRIED, MAX_TRANSACTION, SessionCalls,
     session_calls_with_division, shape_of,
@@ -30,6 +28,7 @@ use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
 use starknet_rust_core::types::Felt;
 use starknet_rust_core::utils::get_selector_from_name;
+use ungrouped::EarlierEncoding;
 
 /// Name of the event that the contract emits when it accepts a proof.
 pub const EVENT: &str = "Verified";
@@ -150,6 +149,16 @@ impl ChainModel {
             },
             programs,
         ))
+    }
+
+    /// Returns the verifier that the address `contract` stands for. The default address means the
+    /// verifier of compressed proofs if this model's proof is one.
+    pub(crate) fn verifier(&self, contract: Felt) -> Felt {
+        if self.is_compressed() {
+            compressed::resolve_verifier(contract)
+        } else {
+            contract
+        }
     }
 
     /// Like [`preflight`], but also checks that the contract's class can verify this model.
@@ -379,86 +388,6 @@ impl Submission {
         }
         Ok(())
     }
-}
-
-/// Returns the verifier to use for the address `contract`. This release's default address falls
-/// back to the newest verifier of an earlier release if the network lacks the current one, or if
-/// `has_session` reports that a session was started there. To find sessions at older verifiers too,
-/// use [`resolve_verifier_for`].
-///
-/// # Errors
-/// Fails if the node is unreachable.
-pub async fn resolve_verifier(
-    chain: &Chain,
-    contract: Felt,
-    has_session: impl FnOnce(Felt) -> bool,
-) -> Result<Felt, ChainError> {
-    let Some(&earlier) = earlier_verifiers(chain, contract).await?.first() else {
-        return Ok(contract);
-    };
-    if has_session(earlier) || chain.class_hash_at(contract).await?.is_none() {
-        return Ok(fall_back_to(earlier));
-    }
-    Ok(contract)
-}
-
-/// Like [`resolve_verifier`], but considers all earlier verifiers, and also falls back to one that
-/// has the model if the current verifier does not.
-///
-/// # Errors
-/// Fails if the node is unreachable.
-pub async fn resolve_verifier_for(
-    chain: &Chain,
-    contract: Felt,
-    model: &ChainModel,
-    has_session: impl Fn(Felt) -> bool,
-) -> Result<Felt, ChainError> {
-    if model.is_compressed() {
-        return Ok(compressed::resolve_verifier(contract));
-    }
-    let earlier = earlier_verifiers(chain, contract).await?;
-    if let Some(&started) = earlier.iter().find(|&&address| has_session(address)) {
-        return Ok(fall_back_to(started));
-    }
-    let Some(&newest) = earlier.first() else {
-        return Ok(contract);
-    };
-    let is_deployed = chain.class_hash_at(contract).await?.is_some();
-    if is_deployed && model.is_registered(chain, contract).await? {
-        return Ok(contract);
-    }
-    for address in earlier {
-        if model.is_registered(chain, address).await? {
-            return Ok(fall_back_to(address));
-        }
-    }
-    Ok(if is_deployed {
-        contract
-    } else {
-        fall_back_to(newest)
-    })
-}
-
-/// Returns the deployed verifiers of earlier releases, newest first, if `contract` is this
-/// release's default address.
-async fn earlier_verifiers(chain: &Chain, contract: Felt) -> Result<Vec<Felt>, ChainError> {
-    let mut deployed = Vec::new();
-    if contract == Felt::from_hex_unchecked(VERIFIER_ADDRESS) {
-        for address in EARLIER_ADDRESSES {
-            let address = Felt::from_hex_unchecked(address);
-            if chain.class_hash_at(address).await?.is_some() {
-                deployed.push(address);
-            }
-        }
-    }
-    Ok(deployed)
-}
-
-fn fall_back_to(earlier: Felt) -> Felt {
-    note(&format!(
-        "using the verifier of an earlier release, at {earlier:#x}"
-    ));
-    earlier
 }
 
 /// Checks that the contract has every entry point that a submission calls, and returns its ABI.

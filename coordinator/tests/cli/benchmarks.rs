@@ -1,19 +1,39 @@
 //! Tests that the benchmarks register their models as `model register` does, and that the simulator
-//! of `bench fleet` agrees with the real cluster of `bench scale`.
+//! of `bench fleet` agrees with the real cluster of `bench scale`. It also runs those benchmarks of
+//! `obelysk-bench` that need this binary.
 
 use crate::stand_in::stand_in;
 use crate::toy::{RunOutput, TestHome};
 use obelysk_cuda::estimate::TimeRange;
 use obelysk_test_driver::Setting;
 use serde_json::{Value, json};
+use std::path::Path;
+use std::process::Command;
 
 /// A job whose hidden states are large enough to show in the coordinator's disk writes.
 const JOB: &str = "--shape 128,4,2,32,320 --layers 2 --nodes 2 --prompt-tokens 62 --max-tokens 2";
 /// The simulator omits packet headers and the log, and a proof's size varies with its queries.
 const TOLERANCE: f64 = 0.03;
 /// The allowance for traffic outside the job, such as setting up the connections of the client and
-/// of the benchmark. It is about 0.5 MB whatever the trees.
+/// of the benchmark. It is about 0.5 MB.
 const CONNECTION_BYTES: f64 = 650e3;
+
+impl TestHome {
+    /// Like [`Self::run`], for the developers' benchmarks. Cargo names only this package's programs
+    /// to its tests, but builds that one beside them.
+    pub fn run_obelysk_bench(&self, args: &[&str]) -> RunOutput {
+        let program = Path::new(env!("CARGO_BIN_EXE_obelysk")).with_file_name("obelysk-bench");
+        let output = Command::new(program)
+            .current_dir(self.path(""))
+            .arg("--home")
+            .arg(self.path("home"))
+            .args(args)
+            .output();
+        output
+            .expect("obelysk-bench is built: run the tests with --workspace")
+            .into()
+    }
+}
 
 fn bench(home: &TestHome, line: &str) -> RunOutput {
     let line = format!("bench {line} --json");
@@ -24,20 +44,20 @@ fn number(value: &Value) -> f64 {
     value.as_f64().expect("a number")
 }
 
-/// Runs the job on a cluster and in the simulator, and returns the cluster's report.
-fn assert_simulation_matches_cluster(layout: &str, mode: u8) -> Value {
+#[test]
+#[ignore = "long: runs a benchmark"]
+fn the_simulator_matches_a_cluster() {
     let home = TestHome::empty();
-    let scale = format!("scale {JOB} {layout} --mode {mode} --coordinator-memory 1000 --out p.obk");
+    let scale = format!("scale {JOB} --coordinator-memory 1000 --out p.obk");
     let real = bench(&home, &scale).expect(0).json();
     assert_eq!(real["proof_bytes"], home.read("p.obk").len());
-    let fleet = bench(&home, &format!("fleet {JOB} {layout} --jobs 2"))
+    let fleet = bench(&home, &format!("fleet {JOB} --jobs 2"))
         .expect(0)
         .json();
     assert_eq!(real["forward_items"], false, "{real}");
     assert_eq!(real["groups"], fleet["groups"]);
     let mut rows = fleet["rows"].as_array().expect("a list").iter();
-    let is_same_job =
-        |row: &&Value| row["saved_rows"] == true && row["mode"] == mode && row["jobs"] == 1;
+    let is_same_job = |row: &&Value| row["saved_rows"] == true && row["jobs"] == 1;
     let row = rows.find(is_same_job).expect("a row");
     let simulated = &row["coordinator"];
     let measured = &real["coordinator"];
@@ -70,33 +90,6 @@ fn assert_simulation_matches_cluster(layout: &str, mode: u8) -> Value {
             bytes,
         ),
     }
-    real
-}
-
-#[test]
-#[ignore = "long: runs a benchmark"]
-fn the_simulator_matches_a_cluster_with_the_default_groups() {
-    assert_eq!(assert_simulation_matches_cluster("", 2)["trees"], "groups");
-}
-
-#[test]
-#[ignore = "long: proves without layer groups"]
-fn the_simulator_matches_a_cluster_with_joint_trees() {
-    assert_eq!(
-        assert_simulation_matches_cluster("--trees joint", 2)["trees"],
-        "joint"
-    );
-}
-
-#[test]
-#[ignore = "long: runs two more clusters"]
-fn the_simulator_matches_a_cluster_with_separate_trees() {
-    for mode in [1, 2] {
-        assert_eq!(
-            assert_simulation_matches_cluster("--trees separate", mode)["trees"],
-            "separate"
-        );
-    }
 }
 
 /// The simulation runs in virtual time, so its figures do not depend on this machine.
@@ -117,14 +110,14 @@ fn simulated_gpus_speed_up_a_70b_proof_without_loading_the_coordinator() {
         seconds(0, 0) > 1.5 * seconds(0, 2),
         "one GPU against four: {fleet}"
     );
-    assert!(
-        seconds(2, 2) > 5.0 * seconds(0, 2),
-        "joint trees against groups: {fleet}"
-    );
     let chart = String::from_utf8(home.read("chart.svg")).unwrap();
     let answer = &fleet["estimate"]["seconds"]["answer"];
     let answer = TimeRange::new(number(&answer["low"]), number(&answer["high"]));
-    for label in [&answer.to_string(), "its proof, 4 groups", "joint trees"] {
+    for label in [
+        &answer.to_string(),
+        "its proof, 4 groups",
+        "proof at best, 8 groups",
+    ] {
         assert!(chart.contains(label), "{label}: {chart}");
     }
 }
@@ -262,4 +255,65 @@ fn two_gpus_generate_and_prove_together_under_load() {
         "{report}"
     );
     assert_eq!(report["gpus"][1]["estimated_as"], "h100");
+}
+
+/// Apart from bulk data, a cluster sends at most one megabyte of control traffic per segment of a
+/// job, including joining and leaving.
+#[test]
+#[ignore = "long: runs a benchmark"]
+fn control_traffic_is_small_compared_with_bulk_data() {
+    let sandbox = TestHome::empty();
+    sandbox.register_layered_toy("toy", 5, 4);
+    let args = [
+        "cluster", "--model", "toy", "--tokens", "6", "--nodes", "2", "--runs", "1", "--json",
+    ];
+    let result = sandbox.run_obelysk_bench(&args).expect(0).json();
+    let row = &result["rows"][0];
+    let number = |key: &str| row[key].as_u64().expect("a number");
+    assert_eq!(number("segments"), 6, "{row}");
+    assert!(
+        (1..=1_000_000).contains(&number("control_bytes_per_segment")),
+        "{row}"
+    );
+    assert!(
+        number("bulk_bytes_per_segment") > number("control_bytes_per_segment"),
+        "{row}"
+    );
+}
+
+#[test]
+#[ignore = "long: runs a benchmark"]
+fn two_builds_are_compared_on_the_same_workload() {
+    let home = TestHome::empty();
+    let compare_with = |peer: &str| {
+        let args = [
+            "compare-builds",
+            "--json",
+            "--runs",
+            "1",
+            "--peer",
+            peer,
+            "--",
+        ];
+        let options = "--shape 128,4,2,32,320 --tokens 2,8 --weights int16".split(' ');
+        home.run_obelysk_bench(&args.into_iter().chain(options).collect::<Vec<_>>())
+    };
+    let result = compare_with(env!("CARGO_BIN_EXE_obelysk")).expect(0).json();
+    let rows = result["rows"].as_array().expect("a list");
+    let tokens = rows.iter().map(|row| row["tokens"].as_u64());
+    assert!(tokens.eq([Some(2), Some(8)]), "{result}");
+    // The same build produces equal proofs only if the workload is the same.
+    assert!(
+        rows.iter()
+            .all(|row| row["own"]["proof_bytes"] == row["peer"]["proof_bytes"]),
+        "{result}"
+    );
+    assert_ne!(rows[0]["own"]["proof_bytes"], rows[1]["own"]["proof_bytes"]);
+    for (peer, cause) in [
+        ("./absent", "cannot start ./absent"),
+        ("false", "`false bench layer` failed"),
+    ] {
+        let refused = compare_with(peer).expect(1);
+        assert!(refused.stderr.contains(cause), "{}", refused.stderr);
+    }
 }

@@ -300,11 +300,11 @@ fn nodes_dequantise_packed_integers_and_refuse_an_adapter() {
 
 #[test]
 #[ignore = "long: registers on a cluster with another option"]
-fn nodes_register_in_either_format() {
+fn nodes_register_any_number_of_groups() {
     let cluster = Cluster::start();
     let _node = cluster.start_node("only", None, &[]);
-    for (format, trees) in [("2", "--trees=separate"), ("3", "--groups=3")] {
-        let flags = ["--format", format, trees];
+    for count in ["1", "3"] {
+        let flags = ["--groups", count];
         let result = cluster
             .register(
                 &cluster.folder_url(),
@@ -321,12 +321,12 @@ fn nodes_register_in_either_format() {
             "the nodes checked the bounds, not this machine"
         );
         let source = format!("buckets/{BUCKET}/tiny");
-        let local = ["model", "register", &source, "--name", format, "--json"];
+        let local = ["model", "register", &source, "--name", count, "--json"];
         let local = cluster.sandbox.run(&[&local[..], &flags].concat());
         assert_eq!(
             result["model_id"],
             local.expect(0).json()["model_id"],
-            "format {format}"
+            "{count} groups"
         );
     }
 }
@@ -416,44 +416,6 @@ fn assert_nodes_give_the_local_id(variant: tiny::Variant, slices: &str) {
 }
 
 #[test]
-#[ignore = "long: the journeys cover its main path"]
-fn nodes_build_the_joint_tree_and_prove_with_it() {
-    let cluster = Cluster::start();
-    let _node = cluster.start_node("only", None, &[]);
-    let joint = ["--trees", "joint"];
-    let result = cluster.register(
-        &cluster.folder_url(),
-        &[&joint[..], &["--trust-nodes"]].concat(),
-    );
-    let source = format!("buckets/{BUCKET}/tiny");
-    let register = ["model", "register", &source, "--name", "local", "--json"];
-    let local = cluster.sandbox.run(&[&register[..], &joint].concat());
-    assert_eq!(
-        result.expect(0).json()["model_id"],
-        local.expect(0).json()["model_id"]
-    );
-    let prove = |out: &str, extra_args: &[&str]| {
-        let args = [
-            "prove",
-            "--model",
-            "local",
-            "--ids",
-            "3,1,4",
-            "--max-tokens",
-            "2",
-            "--out",
-            out,
-        ];
-        cluster
-            .sandbox
-            .run(&[&args[..], extra_args].concat())
-            .expect(0);
-        cluster.sandbox.read(out)
-    };
-    assert!(prove("alone.obk", &[]) == prove("cluster.obk", &["--coordinator", &cluster.address]));
-}
-
-#[test]
 #[ignore = "long: registers on a cluster with another option"]
 fn nodes_register_at_a_higher_security_level() {
     let cluster = Cluster::start();
@@ -537,7 +499,7 @@ fn three_nodes_match_local_registration_when_one_is_killed() {
         .expect(0);
     assert!(cluster.sandbox.read("alone.obk") == cluster.sandbox.read("cluster.obk"));
     assert_stderr_contains(
-        &cluster.register(HUB_SOURCE, &["--format=2"]).expect(2),
+        &cluster.register(HUB_SOURCE, &["--groups=3"]).expect(2),
         &["published in this cluster already", "--replace"],
     );
     let pushed = cluster
@@ -882,7 +844,7 @@ fn a_node_with_a_full_disk_is_reported_and_registration_succeeds() {
 #[ignore = "long: the journeys cover its main path"]
 fn one_node_is_enough_only_if_trusted_and_reads_a_bucket_without_its_key() {
     let cluster = Cluster::start();
-    // A node that does not fetch models opens no task stream, like a node of an earlier release.
+    // A node that does not fetch models opens no task stream.
     cluster.sandbox.register_toy("toy", 5);
     let _nodes = [
         cluster.start_node("only", None, &[]),
@@ -897,7 +859,7 @@ fn one_node_is_enough_only_if_trusted_and_reads_a_bucket_without_its_key() {
             "two different nodes",
             "only (",
             "1 without registration tasks",
-            "earlier release",
+            "--fetch-models 0",
             "--trust-nodes",
         ],
     );
@@ -1046,10 +1008,6 @@ fn a_registration_outlasts_the_hubs_anonymous_quota_and_its_links() {
 fn unsupported_cluster_registrations_are_refused_before_any_work() {
     let cluster = Cluster::start_with(Family::Qwen3, Options::for_family(Family::Qwen3));
     assert_stderr_contains(
-        &cluster.register(HUB_SOURCE, &["--format", "2"]).expect(2),
-        &["norms of queries and keys", "--format 3"],
-    );
-    assert_stderr_contains(
         &cluster.register(HUB_SOURCE, &["--hidden"]).expect(2),
         &["every node would read the whole checkpoint"],
     );
@@ -1058,12 +1016,6 @@ fn unsupported_cluster_registrations_are_refused_before_any_work() {
             .register(HUB_SOURCE, &["--weights", "int8"])
             .expect(2),
         &["int16 weights only"],
-    );
-    assert_stderr_contains(
-        &cluster
-            .register(HUB_SOURCE, &["--suite", "poseidon252"])
-            .expect(2),
-        &["--weights int16"],
     );
     assert_stderr_contains(
         &cluster.register("buckets", &[]).expect(2),

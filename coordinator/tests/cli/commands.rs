@@ -43,7 +43,7 @@ fn a_proof_is_made_verified_and_inspected() {
     assert_has_keys(&verdict, &VERIFY_KEYS);
     assert_eq!(
         (&verdict["accepted"], &verdict["mode"]),
-        (&true.into(), &1.into())
+        (&true.into(), &2.into())
     );
     assert_eq!(verdict["ids"], serde_json::json!([1, 2, 3]));
     let result = sandbox
@@ -51,13 +51,13 @@ fn a_proof_is_made_verified_and_inspected() {
         .expect(0)
         .json();
     assert_eq!(result["model_id"], verdict["model_id"]);
-    let segments = result["segments"].as_array().expect("the model is known");
-    let segment_bytes: u64 = segments
+    let groups = result["groups"].as_array().expect("the model is known");
+    let group_bytes: u64 = groups
         .iter()
-        .map(|segment| segment["claims"].as_u64().unwrap() + segment["opening"].as_u64().unwrap())
+        .map(|group| group["bytes"].as_u64().unwrap())
         .sum();
     assert_eq!(
-        segment_bytes + result["header_bytes"].as_u64().unwrap(),
+        group_bytes + result["header_bytes"].as_u64().unwrap(),
         result["proof_bytes"].as_u64().unwrap()
     );
     let text = sandbox
@@ -176,8 +176,9 @@ fn a_proof_for_another_model_is_reported_as_such() {
 
 #[test]
 #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
-fn all_modes_work_locally_and_clusters_refuse_mode_0() {
-    let sandbox = TestHome::with_toy();
+fn all_modes_of_format_2_work_locally_and_mode_0_on_a_node() {
+    let sandbox = TestHome::empty();
+    sandbox.register_format_2_toy("toy", 5);
     for mode in ["0", "1", "2"] {
         let out = format!("{mode}.obk");
         let args = [
@@ -207,32 +208,11 @@ fn all_modes_work_locally_and_clusters_refuse_mode_0() {
         let result = sandbox.run(&["inspect", &out, "--json"]).expect(0).json();
         assert_eq!(result["joint_opening_bytes"].is_null(), mode != "2");
     }
-    let (_coordinator, address) =
-        crate::nodes::coordinator_with(&sandbox, &["--metrics-listen", "none"]);
-    for extra_args in [["--nodes", "1"], ["--coordinator", &address]] {
-        let args = [
-            &[
-                "prove", "--model", "toy", "--ids", "1", "--out", "x.obk", "--mode", "0",
-            ],
-            &extra_args[..],
-        ]
-        .concat();
-        let output = sandbox.run(&args).expect(2);
-        assert!(
-            output.stderr.contains("a cluster proves in modes 1 and 2"),
-            "{}",
-            output.stderr
-        );
-        assert!(!sandbox.path("x.obk").exists());
-    }
-    let output = sandbox
-        .run(&["demo", "--mode", "0", "--nodes", "2"])
-        .expect(2);
-    assert!(
-        output.stderr.contains("a cluster proves in modes 1 and 2"),
-        "{}",
-        output.stderr
+    let on_a_node = sandbox.prove(
+        &["--ids", "1,2,3", "--mode", "0", "--nodes", "1"],
+        "node.obk",
     );
+    assert!(on_a_node == sandbox.read("0.obk"), "same bytes");
     sandbox
         .run(&[
             "prove", "--model", "toy", "--ids", "1", "--mode", "3", "--out", "x.obk",
@@ -393,6 +373,7 @@ fn a_model_registered_with_too_few_security_bits_is_refused() {
             g_seed: 3,
             g_fold: 2,
             g_query: 4,
+            ..SecurityParams::standard(1)
         },
     );
     let output = sandbox
@@ -422,135 +403,4 @@ fn help_documents_the_exit_codes() {
         );
     }
     sandbox.run(&["unknown"]).expect(2);
-}
-
-/// Apart from bulk data, a cluster sends at most one megabyte of control traffic per segment of a
-/// job, including joining and leaving.
-#[test]
-#[ignore = "long: runs a benchmark"]
-fn control_traffic_is_small_compared_with_bulk_data() {
-    let sandbox = TestHome::empty();
-    sandbox.register_layered_toy("toy", 5, 4);
-    let args = [
-        "bench", "cluster", "--model", "toy", "--tokens", "6", "--nodes", "2", "--runs", "1",
-        "--json",
-    ];
-    let result = sandbox.run(&args).expect(0).json();
-    let row = &result["rows"][0];
-    let number = |key: &str| row[key].as_u64().expect("a number");
-    assert_eq!(number("segments"), 6, "{row}");
-    assert!(
-        (1..=1_000_000).contains(&number("control_bytes_per_segment")),
-        "{row}"
-    );
-    assert!(
-        number("bulk_bytes_per_segment") > number("control_bytes_per_segment"),
-        "{row}"
-    );
-}
-
-/// The simulation runs in virtual time, so its figures do not depend on this machine.
-#[test]
-#[ignore = "long: runs a benchmark"]
-fn the_scheduler_keeps_a_simulated_fleet_busy() {
-    // A layer takes about a minute on these nodes.
-    let line = "bench fleet --trees separate --nodes 81 --cores 1 --prompt-tokens 1536 --jobs 4 \
-                --json";
-    let result = TestHome::empty()
-        .run(&line.split_whitespace().collect::<Vec<_>>())
-        .expect(0)
-        .json();
-    // Each row is one simulated scenario, and `busy` is its utilisation of the nodes. "Saved rows"
-    // are the activations saved during generation, which replace the work items of the forward
-    // pass.
-    let busy_fraction = |row: usize| result["rows"][row]["busy"].as_f64().expect("a number");
-    // The limit is the highest utilisation that one job can reach, because a segment is not split
-    // among nodes.
-    let limit = result["busy_limit"].as_f64().expect("a number");
-    // The nodes also wait 12 s while the coordinator admits the job and verifies its proof.
-    assert!(
-        (0.65..=limit).contains(&busy_fraction(0)),
-        "one job with saved rows: {result}"
-    );
-    assert!(
-        busy_fraction(1) >= 0.7,
-        "several jobs, whose segments must not move needlessly: {result}"
-    );
-    assert!(
-        busy_fraction(2) >= 0.5,
-        "one job in mode 2, whose joint steps must not be raced: {result}"
-    );
-    assert!(
-        busy_fraction(4) < 0.1,
-        "one job with the chain of forward items: {result}"
-    );
-}
-
-#[test]
-#[ignore = "long: runs a benchmark"]
-fn the_layer_benchmark_gives_a_peer_binary_the_same_workload() {
-    let sandbox = TestHome::empty();
-    // The shape is the width, heads, key-value heads, head dimension and feed-forward width.
-    let bench_args = [
-        "bench",
-        "layer",
-        "--shape",
-        "128,4,2,32,320",
-        "--tokens",
-        "2,8",
-        "--weights",
-        "int16",
-        "--json",
-    ];
-    let compare_with =
-        |peer: &str| sandbox.run(&[&bench_args[..], &["--runs", "1", "--peer", peer]].concat());
-    let result = compare_with(env!("CARGO_BIN_EXE_obelysk")).expect(0).json();
-    let rows = result["rows"].as_array().expect("a list");
-    assert!(
-        rows.iter()
-            .map(|row| row["tokens"].as_u64())
-            .eq([Some(2), Some(8)])
-            && result["peer_weights"] == "int16",
-        "{result}"
-    );
-    // The same build produces equal proofs only if the workload is the same.
-    assert!(
-        rows.iter()
-            .all(|row| row["own"]["proof_bytes"] == row["peer"]["proof_bytes"]),
-        "{result}"
-    );
-    assert_ne!(rows[0]["own"]["proof_bytes"], rows[1]["own"]["proof_bytes"]);
-    for (peer, cause) in [
-        ("./absent", "cannot start ./absent"),
-        ("false", "`false bench layer` failed"),
-    ] {
-        let refused = compare_with(peer).expect(2);
-        assert!(refused.stderr.contains(cause), "{}", refused.stderr);
-    }
-}
-
-#[test]
-fn bench_gates_proves_hashes_and_products() {
-    let home = TestHome::empty();
-    let args = [
-        "bench",
-        "gates",
-        "--compressions",
-        "4",
-        "--products",
-        "500",
-        "--json",
-    ];
-    let result = home.run(&args).expect(0).json();
-    let [hashes, products] = [0, 1].map(|row| &result["rows"][row]);
-    assert!(
-        hashes["compressions"] == 4 && products["products"] == 500,
-        "{result}"
-    );
-    assert!(
-        hashes["leaves"].as_u64() > products["leaves"].as_u64(),
-        "{result}"
-    );
-    home.run(&["bench", "gates", "--compressions", "1000000"])
-        .expect(2);
 }

@@ -6,7 +6,8 @@ use crate::onchain::TestChain;
 use crate::toy::folder_contents;
 use obelysk_node::identity::{Credential, Id};
 use obelysk_node::service;
-use obelysk_node::service::tasks::{self, Blob, Order, Report, Resources};
+use obelysk_node::service::task_jobs::NODE_SERVICE;
+use obelysk_node::service::tasks::{Blob, Order, Report, Resources};
 use obelysk_node::transport::{connect, read_message, write_message};
 use obelysk_protocol::wire::{BlobRef, Message, NodeHello};
 use serde_json::{Value, json};
@@ -410,7 +411,7 @@ async fn send_empty_result(cluster: &Cluster, index: usize, digest: [u8; 32]) {
     let answer = read_message(&mut incoming).await.unwrap();
     assert!(matches!(answer, Some(Message::Welcome(_))), "{answer:?}");
 
-    let (mut send, mut recv) = service::open(&connection, tasks::SERVICE).await.unwrap();
+    let (mut send, mut recv) = service::open(&connection, NODE_SERVICE).await.unwrap();
     let resources = Resources {
         memory_bytes: 1 << 40,
         disk_bytes: 1 << 40,

@@ -533,31 +533,6 @@ fn a_released_client_gets_a_proof_of_each_turn() {
 }
 
 #[test]
-fn a_program_that_only_reads_the_folder_can_get_a_proof_of_each_turn() {
-    let home = decoder_home();
-    // These turns still wait as one conversation when the server is restarted with the flag.
-    let server = Server::start(&home, &PATIENT);
-    let [first, second] = converse(&server, [greedy(), greedy()]);
-    drop(server);
-    let server = Server::start(&home, &["--batch-wait", "1s", "--released-proofs"]);
-    let third = follow(&server, &second, 70, greedy());
-    let fourth = follow(&server, &third, 70, greedy());
-    wait_until("each turn has a released proof", || {
-        released_files(&home).len() == 4
-    });
-    assert_eq!(file_count(&home, "proofs-2"), 0);
-    for (turn, file) in [first, second, third, fourth]
-        .iter()
-        .zip(released_files(&home).values())
-    {
-        let verify = ["verify", file, "--model", "tiny", "--json"];
-        let proved = ids(&home.run(&verify).expect(0).json()["ids"]);
-        let whole = [prompt(turn), reply(turn)].concat();
-        assert!(proved.windows(whole.len()).any(|ids| ids == whole));
-    }
-}
-
-#[test]
 fn an_encrypted_conversation_survives_restarts_and_is_erased_with_any_turn() {
     let home = decoder_home();
     let server = Server::start(&home, &[&PATIENT[..], &["--encrypt-log"]].concat());

@@ -9,72 +9,39 @@ use std::time::Duration;
 const IDS: &str = "2,7,1,8,2";
 
 #[test]
-#[ignore = "long: proves without layer groups"]
-fn nodes_do_not_change_the_bytes() {
+fn threads_and_nodes_do_not_change_the_bytes() {
     let sandbox = TestHome::with_toy();
-    for (mode, node_counts) in [("1", &["1", "3", "5"][..]), ("2", &["1", "2", "3"][..])] {
-        let local_proof = sandbox.prove(&["--ids", IDS, "--mode", mode], "alone.obk");
-        for nodes in sample(1, node_counts) {
-            sandbox.prove(
-                &["--ids", IDS, "--mode", mode, "--nodes", nodes],
-                "nodes.obk",
-            );
-            assert!(
-                sandbox.read("nodes.obk") == local_proof,
-                "mode {mode}, {nodes} nodes"
-            );
-        }
+    let local_proof = sandbox.prove(&["--ids", IDS], "alone.obk");
+    let cases = [("1", "0"), ("2", "0"), ("1", "1"), ("2", "2"), ("1", "3")];
+    for (threads, nodes) in sample(2, cases) {
+        let line = format!("prove --model toy --ids {IDS} --out threads.obk --nodes {nodes}");
+        let mut command = sandbox.command(&line.split(' ').collect::<Vec<_>>());
+        let output = command.env("RAYON_NUM_THREADS", threads).output();
+        assert!(output.expect("runs").status.success());
+        assert!(
+            sandbox.read("threads.obk") == local_proof,
+            "{threads} threads, {nodes} nodes"
+        );
     }
 }
 
 #[test]
-fn threads_do_not_change_the_bytes() {
-    let sandbox = TestHome::with_toy();
-    for mode in ["1", "2"] {
-        let local_proof = sandbox.prove(&["--ids", IDS, "--mode", mode], "alone.obk");
-        for (threads, nodes) in sample(1, [("1", "0"), ("2", "0"), ("1", "2"), ("2", "2")]) {
-            let base_args = [
-                "prove",
-                "--model",
-                "toy",
-                "--ids",
-                IDS,
-                "--out",
-                "threads.obk",
-            ];
-            let args = [&base_args[..], &["--mode", mode, "--nodes", nodes]].concat();
-            let status = sandbox
-                .command(&args)
-                .env("RAYON_NUM_THREADS", threads)
-                .output()
-                .expect("runs")
-                .status;
-            assert!(status.success());
-            assert!(
-                sandbox.read("threads.obk") == local_proof,
-                "mode {mode}, {threads} threads, {nodes} nodes"
-            );
-        }
-    }
-}
-
-#[test]
-#[ignore = "long: proves without layer groups"]
+#[ignore = "long: the tests of faults kill nodes too"]
 fn a_node_killed_in_the_middle_does_not_change_the_bytes() {
     let sandbox = TestHome::with_toy();
+    let local_proof = sandbox.prove(&["--ids", IDS], "alone.obk");
     let (_coordinator, address) = coordinator(&sandbox);
     let _survivor = node(&sandbox, &token(&sandbox), &["--name", "survivor"]);
-    for (mode, delay_ms) in sample(1, [("1", 100), ("1", 600), ("2", 300), ("2", 900)]) {
-        let local_proof = sandbox.prove(&["--ids", IDS, "--mode", mode], "alone.obk");
+    for delay_ms in sample(1, [100, 300, 600, 900]) {
         let mut victim = node(&sandbox, &token(&sandbox), &["--name", "victim"]);
-        let args = ["--ids", IDS, "--mode", mode, "--coordinator", &address];
+        let args = ["--ids", IDS, "--coordinator", &address];
         std::thread::scope(|scope| {
             let job = scope.spawn(|| sandbox.prove(&args, "killed.obk"));
             std::thread::sleep(Duration::from_millis(delay_ms));
             victim.kill();
             assert!(
                 job.join().expect("the job ends") == local_proof,
-                "mode {mode}, killed after {delay_ms} ms"
+                "killed after {delay_ms} ms"
             );
         });
     }

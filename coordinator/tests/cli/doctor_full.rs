@@ -52,12 +52,21 @@ fn a_healthy_gpu_passes_and_the_report_lists_every_kernel() {
         assert!(times["gpu_seconds"].as_f64() > Some(0.0), "{measured}");
         // Uploads overlap kernels, so the GPU's time may exceed this one.
         assert!(times["wall_seconds"].as_f64() > Some(0.0), "{measured}");
-        let key = format!("{source}_seconds");
-        let kernels = measured["kernel_times"].as_object().unwrap();
-        assert!(kernels["logup_leaves"][&key].as_f64() > Some(0.0));
-        let sum: f64 = kernels.values().filter_map(|k| k[&key].as_f64()).sum();
-        assert!(Some(sum) <= times["gpu_seconds"].as_f64(), "{measured}");
     }
+    let proof = &measured["default_proof"];
+    let estimated = &proof["estimated"];
+    assert!(
+        estimated["high_wall_seconds"].as_f64() > estimated["wall_seconds"].as_f64(),
+        "{proof}"
+    );
+    let kernels = measured["kernel_times"].as_object().unwrap();
+    let seconds = |kernel: &Value| kernel["measured_seconds"].as_f64();
+    assert!(seconds(&kernels["logup_leaves"]) > Some(0.0));
+    let sum: f64 = kernels.values().filter_map(seconds).sum();
+    assert!(
+        Some(sum) <= proof["measured"]["gpu_seconds"].as_f64(),
+        "{measured}"
+    );
     let checks = report["checks"].as_array().unwrap().iter();
     let listed: BTreeSet<&str> = checks
         .filter_map(|check| check["kernels"].as_array())

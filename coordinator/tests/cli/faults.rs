@@ -3,8 +3,8 @@
 
 use crate::nodes::{Running, node};
 use crate::toy::TestHome;
-use obelysk_coordinator::netem::{Faults, UdpRelay};
 use obelysk_model::toy::{SMALL, Shape};
+use obelysk_netem::{Faults, UdpRelay};
 use std::fs::File;
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -210,7 +210,7 @@ fn a_cluster_wide_power_loss_does_not_change_the_proof() {
     let mut nodes = start_nodes();
     let mut client = spawn_client(&sandbox, &address);
     wait_until("some results are accepted", || {
-        launcher.accepted_count(&sandbox) >= 10
+        launcher.accepted_count(&sandbox) >= 6
     });
     nodes.iter_mut().for_each(Running::kill);
     coordinator.kill();
@@ -222,11 +222,11 @@ fn a_cluster_wide_power_loss_does_not_change_the_proof() {
     let mut nodes = start_nodes();
     assert_eq!(client.exit_code(), Some(0));
     assert!(sandbox.read("cluster.obk") == local_proof, "same bytes");
-    // Ten segments with four kinds of work give 40 results. A few may have been committed but not
+    // Eight groups with three kinds of work give 24 results. A few may have been committed but not
     // yet logged before the kill.
     let total = accepted_before_crash + launcher.accepted_count(&sandbox);
     assert!(
-        (36..=40).contains(&total),
+        (20..=24).contains(&total),
         "{total} accepted, {accepted_before_crash} of them before: something was done twice"
     );
     assert!(

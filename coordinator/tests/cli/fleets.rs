@@ -2,17 +2,13 @@
 //! `deploy` names. The fleets are read from those files.
 
 use crate::toy::TestHome;
-use obelysk_cuda::estimate::GpuSpec;
 use obelysk_model::preset;
 use serde_json::Value;
 use std::path::Path;
 
 const GUIDE: &str = "docs/guides/large-models.md";
-const TIMES: &str = "configs/layer-times.toml";
 const LLAMA_70B: &str = "llama3-70b";
 const H100_MACHINE: &str = "--gpu h100 --nodes 8 --gpus-per-machine 8";
-/// The change in a layer's time beyond which the table must be written again.
-const STALE_SHARE: f64 = 0.05;
 
 /// A text file of the repository, or a part of one.
 #[derive(Clone)]
@@ -390,11 +386,9 @@ fn the_least_gpu_memory_is_near_the_provers_minimum() {
     let proving = &estimates(job, &[H100_MACHINE])[0]["fullest_gpu"]["proving"];
     let needed_gib = number(&proving["min_working_bytes"]) / f64::from(1 << 30);
     let proves_within = |gib: f64| {
-        let line = format!(
-            "bench layer --shape llama3-8b --weights int16 --tokens 4096 --device shim --gpu-gib {gib}"
-        );
+        let line = format!("count --shape llama3-8b --weights int16 --tokens 4096 --gpu-gib {gib}");
         TestHome::empty()
-            .run(&line.split(' ').collect::<Vec<_>>())
+            .run_obelysk_bench(&line.split(' ').collect::<Vec<_>>())
             .code
             == Some(0)
     };
@@ -460,81 +454,5 @@ fn impossible_fleets_and_texts_are_refused() {
         let line = format!("bench fleet {options}");
         let refused = home.run(&line.split(' ').collect::<Vec<_>>()).expect(2);
         assert!(refused.stderr.contains(cause), "{}", refused.stderr);
-    }
-}
-
-fn runs(table: &str) -> Vec<Value> {
-    let table: Value = toml::from_str(table).unwrap();
-    table["run"].as_array().unwrap().clone()
-}
-
-/// Returns the low end of a layer's time in a run of the table.
-fn layer_seconds(run: &Value, gpu: &str) -> f64 {
-    let steps = run["gpus"][gpu]["low"].as_object().expect(gpu);
-    steps.values().map(number).sum()
-}
-
-fn assert_current(listed: f64, current: f64) {
-    assert!(
-        (listed / current - 1.0).abs() < STALE_SHARE,
-        "{TIMES} has {listed} s for a layer, and the cost model gives {current} s: run `obelysk \
-         bench fleet --write-times {TIMES}`, and then docs/images/estimates.py"
-    );
-}
-
-/// Returns a home folder for the cost model, or `None` if the test is skipped.
-fn home_with_kernels() -> Option<TestHome> {
-    if let Err(error) = obelysk_cuda::gpu::compile::version() {
-        let is_required = std::env::var("REQUIRE_KERNELS").as_deref() == Ok("1");
-        assert!(!is_required, "REQUIRE_KERNELS=1, and {error}");
-        println!("SKIPPED, {TIMES} was not compared with the cost model: {error}");
-        return None;
-    }
-    let home = TestHome::empty();
-    home.share_kernel_cache();
-    Some(home)
-}
-
-#[test]
-fn the_table_of_times_has_every_gpu() {
-    for run in runs(&Text::read(TIMES).0) {
-        for spec in GpuSpec::all() {
-            assert!(layer_seconds(&run, &spec.name) > 0.0);
-        }
-    }
-}
-
-#[test]
-#[ignore = "long: runs the cost model on a group of 70B layers"]
-fn the_shortest_run_in_the_table_of_times_is_current() {
-    let Some(home) = home_with_kernels() else {
-        return;
-    };
-    let run = runs(&Text::read(TIMES).0).remove(0);
-    let line = format!(
-        "bench layer --estimate h100 --shape {LLAMA_70B} --weights int16 --tokens {} --json",
-        run["layer"]["rows"]
-    );
-    let result = home.run(&line.split(' ').collect::<Vec<_>>()).expect(0);
-    let current = number(&result.json()["rows"][0]["resident"]["total"]["wall_seconds"]);
-    assert_current(layer_seconds(&run, "h100"), current);
-}
-
-#[test]
-#[ignore = "long: runs the cost model for every length"]
-fn the_whole_table_of_times_is_current() {
-    let Some(home) = home_with_kernels() else {
-        return;
-    };
-    home.run(&["bench", "fleet", "--write-times", "times.toml"])
-        .expect(0);
-    let listed = runs(&Text::read(TIMES).0);
-    let current = runs(&String::from_utf8(home.read("times.toml")).unwrap());
-    assert_eq!(listed.len(), current.len(), "{TIMES} has other runs");
-    for (listed, current) in listed.iter().zip(&current) {
-        assert_eq!(listed["layer"], current["layer"]);
-        for GpuSpec { name, .. } in GpuSpec::all() {
-            assert_current(layer_seconds(listed, name), layer_seconds(current, name));
-        }
     }
 }

@@ -98,30 +98,6 @@ fn token_lists_links_and_scores_give_the_bytes_of_the_cpu() {
 }
 
 #[test]
-#[ignore = "long: interprets a proof of the whole byte table"]
-fn a_gate_circuit_gives_the_bytes_of_the_cpu() {
-    let Some(machine) = stand_in() else { return };
-    let home = TestHome::empty();
-    let args = [
-        "bench",
-        "gates",
-        "--compressions",
-        "3",
-        "--products",
-        "0",
-        "--json",
-    ];
-    let (on_gpu, counts) = home.run_counted(&machine, &[&args, &GPU_ONLY[..2]].concat());
-    let digests = [home.run(&args), on_gpu]
-        .map(|output| output.expect(0).json()["rows"][0]["proof_blake3"].clone());
-    assert!(
-        digests[0].is_string() && digests[0] == digests[1],
-        "{digests:?}"
-    );
-    assert!(counts.get("kernel absorb_rows") > 0, "{counts:?}");
-}
-
-#[test]
 #[ignore = "long: interprets two whole proofs"]
 fn gemma4_and_deepseek_give_the_bytes_of_the_cpu() {
     let Some(machine) = stand_in() else { return };

@@ -13,7 +13,7 @@ const FALLBACK_NOTE: &str = "encoding and hashing weights on the CPU";
 const WEIGHT_KERNEL: &str = "encode_int8_first";
 
 fn register_args<'a>(name: &'a str, more: &[&'a str]) -> Vec<&'a str> {
-    let command = ["model", "register", "source", "--codewords", "cached"];
+    let command = ["model", "register", "source", "--groups", "3"];
     [&command[..], &["--name", name], more].concat()
 }
 

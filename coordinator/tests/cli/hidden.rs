@@ -8,11 +8,12 @@
 use crate::endpoint::{Server, chat_request};
 use crate::faults::wait_until;
 use crate::nodes::{Running, coordinator_with, node, token};
-use crate::toy::TestHome;
+use crate::toy::{TestHome, with_trees};
 use obelysk_model::tiny::{self, Family, Options};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::verify_sampled;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_sdk::Trees;
 use obelysk_shard::registration::group_tree_path;
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt as _;
@@ -30,12 +31,17 @@ pub fn write_checkpoint(sandbox: &TestHome, name: &str, family: Family) {
     sandbox.write_short_texts(name);
 }
 
-fn register_hidden_model(trees: &str) -> TestHome {
+fn home_with_checkpoint() -> TestHome {
     let sandbox = TestHome::empty();
     write_checkpoint(&sandbox, "source", Family::Llama);
+    sandbox
+}
+
+fn register_hidden_model() -> TestHome {
+    let sandbox = home_with_checkpoint();
     let result = sandbox
         .run(&[
-            "model", "register", "source", "--name", "mine", "--hidden", "--trees", trees, "--json",
+            "model", "register", "source", "--name", "mine", "--hidden", "--json",
         ])
         .expect(0)
         .json();
@@ -46,10 +52,20 @@ fn register_hidden_model(trees: &str) -> TestHome {
     sandbox
 }
 
+/// Registers hidden weights without layer groups, as stored folders may have them.
+fn register_hidden_model_with_separate_trees() -> TestHome {
+    let sandbox = home_with_checkpoint();
+    let options = with_trees(Trees::Separate).hidden(true);
+    sandbox
+        .register_with_sdk("source", "mine", options)
+        .expect(0);
+    sandbox
+}
+
 #[test]
 #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
-fn hidden_weights_are_proved_locally_and_verified_with_only_the_registration() {
-    let sandbox = register_hidden_model("separate");
+fn hidden_weights_without_groups_are_proved_locally_and_verified_with_only_the_registration() {
+    let sandbox = register_hidden_model_with_separate_trees();
     let prove = |extra_args: &[&str]| {
         sandbox.run(
             &[
@@ -238,13 +254,7 @@ fn hidden_weights_are_proved_locally_and_verified_with_only_the_registration() {
 #[test]
 #[ignore = "long: the journeys cover its main path"]
 fn a_cluster_that_was_given_hidden_weights_proves_what_is_permitted() {
-    ["groups", "separate"]
-        .into_iter()
-        .for_each(assert_pushed_weights_are_proved);
-}
-
-fn assert_pushed_weights_are_proved(trees: &str) {
-    let sandbox = register_hidden_model(trees);
+    let sandbox = register_hidden_model();
     let (_coordinator, address) = coordinator_with(&sandbox, &["--model", "mine"]);
     // Remove the key files, to match a folder written by an earlier release.
     (0..3).for_each(|segment| {
@@ -359,7 +369,7 @@ fn assert_pushed_weights_are_proved(trees: &str) {
 
 #[test]
 fn renewal_keeps_the_layer_groups_and_links_them() {
-    let sandbox = register_hidden_model("groups");
+    let sandbox = register_hidden_model();
     let run = |command: &str| {
         sandbox
             .run(&command.split(' ').collect::<Vec<_>>())
@@ -386,7 +396,7 @@ const SECRET_PROMPT: &str = "The code is zebra";
 #[test]
 #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_hidden_text_is_revealed_only_with_its_opening() {
-    let sandbox = register_hidden_model("groups");
+    let sandbox = register_hidden_model();
     let prove = |extra_args: &[&str]| {
         let mut command = sandbox.command(&[
             "prove",
@@ -566,17 +576,7 @@ fn set_proof_counter(sandbox: &TestHome, proofs: u64) {
 #[test]
 #[ignore = "long: the journeys cover its main path"]
 fn the_last_permit_gives_the_same_bytes_in_a_cluster_that_loses_a_node() {
-    assert_same_bytes_after_losing_a_node("groups");
-}
-
-#[test]
-#[ignore = "long: the same test runs with layer groups"]
-fn separate_trees_give_the_same_bytes_in_a_cluster_that_loses_a_node() {
-    assert_same_bytes_after_losing_a_node("separate");
-}
-
-fn assert_same_bytes_after_losing_a_node(trees: &str) {
-    let sandbox = register_hidden_model(trees);
+    let sandbox = register_hidden_model();
     let last_permit = sandbox
         .run(&["model", "show", "mine", "--json"])
         .expect(0)
@@ -637,7 +637,7 @@ fn assert_same_bytes_after_losing_a_node(trees: &str) {
 
 #[test]
 fn a_hidden_registration_does_not_identify_the_weights() {
-    let sandbox = register_hidden_model("groups");
+    let sandbox = register_hidden_model();
     let folder = sandbox.path("home/models/mine");
     let manifest: Value =
         serde_json::from_slice(&std::fs::read(folder.join("manifest.json")).unwrap()).unwrap();
@@ -660,9 +660,7 @@ fn a_hidden_registration_does_not_identify_the_weights() {
     // Registering the same weights again gives different roots, so the two registrations cannot be
     // linked.
     sandbox
-        .run(&[
-            "model", "register", "source", "--name", "again", "--hidden", "--trees", "groups",
-        ])
+        .run(&["model", "register", "source", "--name", "again", "--hidden"])
         .expect(0);
     let again = std::fs::read(sandbox.path("home/models/again/registered.obr")).unwrap();
     assert_ne!(std::fs::read(folder.join("registered.obr")).unwrap(), again);
@@ -818,7 +816,7 @@ fn serve_neither_wastes_permits_nor_uses_one_twice() {
 #[test]
 #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn the_last_proofs_lose_no_opening_and_no_answer() {
-    let sandbox = register_hidden_model("groups");
+    let sandbox = register_hidden_model();
     let run = |line: &str| sandbox.run(&Vec::from_iter(line.split(' ')));
     let proofs_left = || run("model show mine --json").expect(0).json()["proofs_left"].as_u64();
     set_proof_counter(&sandbox, proofs_left().unwrap() - 2);

@@ -7,7 +7,7 @@ use obelysk_runtime::models::known;
 use obelysk_test_support::http::{MockServer, Response};
 use serde_json::{Value, json};
 
-/// Returns a new home folder beside `p.obk`, a proof of `pocket` as release 0.2.0 registers it.
+/// Returns a new home folder beside `p.obk`, a proof of `pocket` with the int8 weights of release 0.2.0.
 fn new_machine() -> TestHome {
     let home = TestHome::empty();
     std::fs::copy(golden_path("known-1/pocket.obk"), home.path("p.obk")).unwrap();
@@ -35,7 +35,7 @@ fn verify(home: &TestHome, options: &[&str]) -> RunOutput {
 fn every_known_id_is_that_of_its_shipped_registration() {
     let home = new_machine();
     for known in known::all() {
-        assert!(RELEASES.iter().any(|r| r.release == known.release));
+        assert!(known.is_current() || RELEASES.iter().any(|r| r.release == known.release));
         let commit = known.source.split_once('@').map(|(_, commit)| commit.len());
         assert!(commit == Some(40) || known.source == "pocket", "{known:?}");
         let is_proved = known.model_id == id_of("pocket", "0.2.0");
@@ -81,7 +81,7 @@ fn a_preset_verifies_with_its_texts_and_without_being_registered() {
     verify(&home, &[id, "--prompt", "In the"]).expect(0);
 
     let sdk = obelysk_sdk::Home::at(home.path("home")).unwrap();
-    let model = sdk.open_for_verifying("pocket").unwrap();
+    let model = sdk.open_for_verifying(id).unwrap();
     let verifier = obelysk_sdk::Verifier::new(&model).prompt("In the");
     assert!(
         verifier
@@ -121,7 +121,7 @@ fn a_tokenizer_that_the_id_does_not_cover_is_not_used() {
 
 #[test]
 #[ignore = "long: registers the built-in model twice"]
-fn the_shipped_report_of_pocket_is_the_one_that_is_measured() {
+fn the_shipped_report_of_the_int8_pocket_is_the_one_that_is_measured() {
     let home = TestHome::empty();
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../configs/pocket");
     for (source, name) in [("pocket", "shipped"), (folder, "measured")] {
@@ -133,6 +133,28 @@ fn the_shipped_report_of_pocket_is_the_one_that_is_measured() {
         let is_shipped = output.stderr.contains("not measured here");
         assert_eq!(is_shipped, name == "shipped", "{}", output.stderr);
     }
+}
+
+#[test]
+#[ignore = "long: registers the built-in model three times"]
+fn pocket_samples_and_verifies_beside_its_int8_form() {
+    let home = new_machine();
+    let prove = "prove --model pocket --prompt In --max-tokens 2 --temperature 0.7 --seed 1 \
+                 --continuable --out new.obk";
+    home.run(&Vec::from_iter(prove.split(' '))).expect(0);
+    let stored = verify(&home, &["pocket"]).expect(0).json();
+    assert_eq!(stored["warnings"], json!([]));
+
+    // A name with int8 weights stays, and does not hide today's model from a proof.
+    let other = TestHome::empty();
+    let line = "prove --model pocket --prompt In --max-tokens 1 --out p.obk --json";
+    let words = Vec::from_iter(line.split(' '));
+    let id = home.run(&words).expect(0).json()["model_id"].clone();
+    other.write("p.obk", &home.read("p.obk"));
+    let register = ["model", "register", "pocket", "--weights", "int8"];
+    other.run(&register).expect(0);
+    let pinned = ["pocket", "--model-id", id.as_str().unwrap()];
+    assert_eq!(verify(&other, &pinned).expect(0).json()["model_id"], id);
 }
 
 #[test]

@@ -184,7 +184,7 @@ fn every_api_is_audited_with_its_options_and_a_bias_needs_a_receipt() {
 #[test]
 fn a_biased_proof_is_no_conversation_for_a_request_without_the_bias() {
     let home = scripted_home();
-    let server = Server::start(&home, &["--prove", "asked"]);
+    let server = Server::start(&home, &["--prove", "requested"]);
     let biased = |prompt: &[u32], fields: Value| {
         let request = json!({ "model": "tiny", "prompt": prompt, "logit_bias": { "70": 100 } });
         exchange(&server, COMPLETIONS, &with(&request, fields))

@@ -6,6 +6,7 @@ use crate::toy::{RunOutput, TestHome};
 use crate::upstream::audit;
 use obelysk_model::tiny::{self, Family, Options};
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_sdk::{Attention, Format, RegisterOptions, Trees, Weights};
 use obelysk_test_support::http::{MockServer, Response};
 use serde_json::{Value, json};
 
@@ -107,14 +108,23 @@ fn a_published_model_is_not_refused_before_its_download() {
 #[test]
 fn models_whose_proofs_cannot_be_continued_are_not_converted() {
     let home = home_with_checkpoint();
-    for options in ["--weights int8", "--format 2", "--trees joint"] {
-        let register = format!("model register checkpoint --name old --replace {options}");
-        run(&home, &register).expect(0);
-        for line in ["model convert old", &format!("{register} --attention fine")] {
-            let message = run(&home, line).expect(2).stderr;
+    let default = RegisterOptions::default().replace(true);
+    for options in [
+        default.weights(Weights::Int8),
+        default.format(Format::V2),
+        default.trees(Trees::Joint),
+    ] {
+        home.register_with_sdk("checkpoint", "old", options)
+            .expect(0);
+        let fine = options.attention(Attention::Fine);
+        for refused in [
+            run(&home, "model convert old"),
+            home.register_with_sdk("checkpoint", "old", fine),
+        ] {
+            let message = refused.expect(2).stderr;
             assert!(
                 message.contains("fine attention needs"),
-                "{line}: {message}"
+                "{options:?}: {message}"
             );
         }
     }

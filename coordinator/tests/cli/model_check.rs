@@ -1,13 +1,12 @@
 //! Tests that `model check` confirms genuine registrations, including those of earlier releases,
 //! and reports which part of a forged registration differs.
 
-use crate::registering::{
-    RELEASED_OPTIONS, model_id, overwrite_tensor, register, write_checkpoint,
-};
-use crate::toy::TestHome;
+use crate::registering::{format_2, model_id, overwrite_tensor, register, write_checkpoint};
+use crate::toy::{RunOutput, TestHome};
 use obelysk_model::tiny::{Family, Options, WeightFormat};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_sdk::{Format, RegisterOptions};
 use serde_json::Value;
 
 /// The id that commit 4107a5c gives the checkpoint of `Family::Llama`.
@@ -23,7 +22,12 @@ struct ReceivedRegistration {
 impl ReceivedRegistration {
     /// Registers the checkpoint in the folder `float`, and then deletes the home folder.
     fn register(sandbox: &TestHome, extra_args: &[&str]) -> Self {
-        let id = model_id(&register(sandbox, "m", extra_args).expect(0));
+        Self::take(sandbox, register(sandbox, "m", extra_args))
+    }
+
+    /// Takes the model `m` that has just been registered, and then deletes the home folder.
+    fn take(sandbox: &TestHome, registration: RunOutput) -> Self {
+        let id = model_id(&registration.expect(0));
         assert!(
             sandbox.read(&format!("home/checked/{id}")).is_empty(),
             "registering runs the bounds check"
@@ -143,7 +147,8 @@ const ALL_PASSED: [&str; 0] = [];
 fn registrations_of_earlier_releases_are_confirmed() {
     let sandbox = TestHome::empty();
     write_checkpoint(&sandbox, Family::Llama, &Options::for_family(Family::Llama));
-    let released = ReceivedRegistration::register(&sandbox, &RELEASED_OPTIONS);
+    let registration = sandbox.register_with_sdk("float", "m", format_2());
+    let released = ReceivedRegistration::take(&sandbox, registration);
     assert_eq!(
         data_encoding::HEXLOWER.encode(&released.registered.id()),
         RELEASED_ID
@@ -336,7 +341,8 @@ fn the_registrars_own_files_do_not_count_as_the_published_model() {
             ..Options::for_family(Family::Llama)
         },
     );
-    register(&sandbox, "m", &["--format", "2"]).expect(0);
+    let options = RegisterOptions::default().format(Format::V2);
+    sandbox.register_with_sdk("float", "m", options).expect(0);
     let check = |source| sandbox.run(&["model", "check", "home/models/m", "--source", source]);
     let stdout = check("home/models/m").expect(0).stdout;
     assert!(
@@ -360,14 +366,14 @@ fn the_registrars_own_files_do_not_count_as_the_published_model() {
 
     // A manifest of the oldest format omits the chat template's file. The only copy allowed next to
     // it is then the source's own.
-    let old = ReceivedRegistration::register(&sandbox, &["--format", "2", "--replace"])
-        .with_manifest(|manifest| {
-            manifest["format"] = 1.into();
-            manifest["files"]
-                .as_array_mut()
-                .unwrap()
-                .retain(|file| file["name"] != "tokenizer_config.json");
-        });
+    let registration = sandbox.register_with_sdk("float", "m", options.replace(true));
+    let old = ReceivedRegistration::take(&sandbox, registration).with_manifest(|manifest| {
+        manifest["format"] = 1.into();
+        manifest["files"]
+            .as_array_mut()
+            .unwrap()
+            .retain(|file| file["name"] != "tokenizer_config.json");
+    });
     assert_eq!(
         old.check(&sandbox, "float"),
         ["tokenizer_config.json skipped"]
@@ -439,8 +445,13 @@ fn format_3_has_a_unique_output_and_is_checked_in_its_own_format() {
             ..Options::for_family(Family::Llama)
         },
     );
-    for (format, one_answer) in [("2", false), ("3", true)] {
-        let registered = model_id(&register(&sandbox, format, &["--format", format]).expect(0));
+    for (format, version, one_answer) in [("2", Format::V2, false), ("3", Format::V3, true)] {
+        let options = RegisterOptions::default().format(version);
+        let registered = model_id(
+            &sandbox
+                .register_with_sdk("float", format, options)
+                .expect(0),
+        );
         let shown = sandbox
             .run(&["model", "show", format, "--json"])
             .expect(0)
@@ -464,16 +475,9 @@ fn format_3_has_a_unique_output_and_is_checked_in_its_own_format() {
             .run(&["model", "check", format])
             .expect(if one_answer { 0 } else { 2 });
     }
+    let options = RegisterOptions::default().format(Format::V3);
     let refused = sandbox
-        .run(&[
-            "model",
-            "register",
-            "home/models/2",
-            "--name",
-            "converted",
-            "--format",
-            "3",
-        ])
+        .register_with_sdk("home/models/2", "converted", options)
         .expect(2);
     assert!(
         refused.stderr.contains("its float model"),
@@ -502,7 +506,7 @@ fn format_3_has_a_unique_output_and_is_checked_in_its_own_format() {
             .run(&["verify", "proof", "--model", other])
             .expect(1);
     }
-    let received = ReceivedRegistration::register(&sandbox, &["--format", "3"]);
+    let received = ReceivedRegistration::register(&sandbox, &[]);
     assert_eq!(
         received.without_manifest().check(&sandbox, "float"),
         ALL_PASSED

@@ -150,7 +150,7 @@ fn two_node_processes_give_the_same_proof_as_a_local_run() {
         .iter()
         .map(|phase| phase["name"].as_str().unwrap())
         .collect();
-    assert_eq!(names, ["forward", "commit", "prove", "open", "finish"]);
+    assert_eq!(names, ["forward", "commit", "prove", "finish"]);
 }
 
 #[test]

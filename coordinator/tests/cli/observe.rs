@@ -188,7 +188,7 @@ fn operators_see_a_job_from_submission_to_proof_including_lost_nodes() {
             .collect::<Vec<_>>()
     };
     assert!(
-        events_named("accepted").len() >= 4 * segments && events_named("submitted").len() == 1,
+        events_named("accepted").len() >= 3 * segments && events_named("submitted").len() == 1,
         "{lines}"
     );
     assert!(
@@ -202,7 +202,7 @@ fn operators_see_a_job_from_submission_to_proof_including_lost_nodes() {
         Some(&"done".into())
     );
     let shown = json(&["job", "show", &id[..8]]);
-    assert_eq!(shown["pieces"].as_array().map(Vec::len), Some(4 * segments));
+    assert_eq!(shown["pieces"].as_array().map(Vec::len), Some(3 * segments));
     let text = scrape(&coordinator.metrics);
     let accepted = |kind: &str| {
         metric_value(
@@ -210,7 +210,7 @@ fn operators_see_a_job_from_submission_to_proof_including_lost_nodes() {
             &format!("obelysk_results_total{{kind=\"{kind}\",result=\"accepted\"}}"),
         )
     };
-    for kind in ["forward", "commit", "prove", "open"] {
+    for kind in ["forward", "commit", "prove"] {
         assert!(accepted(kind) >= segments as f64, "{text}");
     }
     assert_eq!(

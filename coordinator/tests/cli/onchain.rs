@@ -134,6 +134,7 @@ fn register_decoder(sandbox: &TestHome, manifest: [u8; 32]) -> Registered {
         g_seed: 0,
         g_fold: 0,
         g_query: 12,
+        ..SecurityParams::standard(1)
     };
     let registered = register::<Poseidon252, _>(
         &NodeBackend::default(),

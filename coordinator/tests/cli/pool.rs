@@ -90,7 +90,7 @@ fn a_result_that_cannot_be_written_is_an_error_and_payments_take_an_id() {
     ] {
         assert_eq!(
             sandbox
-                .run(&[command, "--help"])
+                .run(&["pool", command, "--help"])
                 .expect(0)
                 .stdout
                 .contains("--id <KEY>"),

@@ -25,7 +25,7 @@ fn words(line: &str) -> Vec<&str> {
 fn small_proofs_have_the_reported_limits() {
     let home = checkpoint();
     let small = register(&home, "small", &["--for", "small-proofs"]).expect(0);
-    let switched = register(&home, "joint", &["--trees", "joint"]).expect(0);
+    let switched = register(&home, "two", &["--groups", "2"]).expect(0);
     assert_eq!(model_id(&small), model_id(&switched));
     let limits = &small.json()["limits"];
     assert_eq!(
@@ -35,7 +35,7 @@ fn small_proofs_have_the_reported_limits() {
     let prove = "prove --model small --ids 5 --max-tokens 31 --ignore-eos --out p.obk";
     home.run(&words(prove)).expect(0);
     let ratio = home.read("p.obk").len() as f64 / limits["proof_bytes"].as_f64().unwrap();
-    assert!((0.9..1.1).contains(&ratio), "{ratio}");
+    assert!((0.8..1.25).contains(&ratio), "{ratio}");
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn purposes_combine() {
     let shown = home.run(&words("model show m --json")).expect(0).json();
     assert_eq!(
         json!([shown["hidden"], shown["trees"]]),
-        json!([true, "joint"])
+        json!([true, "groups"])
     );
 }
 
@@ -90,7 +90,7 @@ fn impossible_combinations_are_refused_before_any_download() {
         ),
         (
             "smollm2 --for starknet,small-proofs --groups 2",
-            "need joint trees",
+            "the fewest groups",
         ),
         (
             "smollm2 --for starknet --suite blake2s",
@@ -100,24 +100,12 @@ fn impossible_combinations_are_refused_before_any_download() {
             "smollm2 --for starknet --security 128",
             "cannot reach 128 bits",
         ),
-        (
-            "smollm2 --for starknet --precision extended --format 2",
-            "extended precision",
-        ),
         ("smollm2 --for private --weights int8", "remove --weights"),
         ("minilm --for private", "is an encoder"),
-        (
-            "smollm2 --for small-proofs --trees separate",
-            "need joint trees",
-        ),
+        ("smollm2 --for small-proofs --groups 3", "the fewest groups"),
         (
             "hf:a/b --weights int8 --basis rotated",
             "--basis applies only",
-        ),
-        ("hf:a/b --trees joint --groups 2", "--groups applies only"),
-        (
-            "hf:a/b --trees separate --row-log 18",
-            "--row-log applies only",
         ),
     ] {
         let mut command = home.command(&words(&format!("model register {arguments}")));

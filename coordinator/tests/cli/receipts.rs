@@ -466,10 +466,8 @@ fn a_server_cannot_choose_the_date_of_a_prompt_unnoticed() {
     for file in ["manifest.json", "registered.obr"] {
         std::fs::remove_file(home.path("source").join(file)).unwrap();
     }
-    home.run(&[
-        "model", "register", "source", "--name", "dated", "--trees", "separate",
-    ])
-    .expect(0);
+    home.run(&["model", "register", "source", "--name", "dated"])
+        .expect(0);
     let model = ["--model", "dated"];
     let server = Server::start(&home, &["--model", "dated", "--prove", "none"]);
     let messages = json!([{ "role": "user", "content": "Hi" }]);

@@ -2,19 +2,21 @@
 //! stable, a killed run resumes, and an integer model that strays too far from the float model (low
 //! fidelity) is refused.
 
-use crate::toy::{RunOutput, TestHome, assert_has_keys, folder_contents};
+use crate::toy::{RunOutput, TestHome, assert_has_keys, folder_contents, with_trees};
 use obelysk_model::store::segment_file;
 use obelysk_model::tiny::{self, Family, Options, WeightFormat};
+use obelysk_sdk::{Format, Precision, RegisterOptions, Trees, Weights};
 use std::os::unix::fs::MetadataExt as _;
 use std::process::Stdio;
 use std::time::Duration;
 
 /// The folder in which the registration of the model `m` saves its progress.
 const PROGRESS_FOLDER: &str = "home/models/.unfinished-m";
-/// With separate trees, each segment is committed as soon as it is quantised, to a file of its own.
-const SEPARATE: [&str; 2] = ["--trees", "separate"];
-/// The options that give a 16-bit decoder the id of earlier releases.
-pub const RELEASED_OPTIONS: [&str; 4] = ["--format", "2", "--trees", "separate"];
+
+/// Returns the options that give an int16 decoder format 2 throughout.
+pub fn format_2() -> RegisterOptions {
+    with_trees(Trees::Separate).format(Format::V2)
+}
 
 /// Writes a checkpoint with short calibration and test texts into the folder `float`.
 pub fn write_checkpoint(sandbox: &TestHome, family: Family, options: &Options) {
@@ -82,7 +84,11 @@ fn streaming_registration_gives_the_released_model_ids() {
         let sandbox = TestHome::empty();
         write_checkpoint(&sandbox, family, &Options::for_family(family));
         assert_eq!(
-            model_id(&register(&sandbox, "m", &RELEASED_OPTIONS).expect(0)),
+            model_id(
+                &sandbox
+                    .register_with_sdk("float", "m", format_2())
+                    .expect(0)
+            ),
             expected,
             "{family:?}"
         );
@@ -109,7 +115,11 @@ fn new_registrations_have_a_unique_output_and_existing_names_keep_their_format()
             .json()["one_answer"],
         true
     );
-    let old_format_id = model_id(&register(&sandbox, "m", &RELEASED_OPTIONS).expect(0));
+    let old_format_id = model_id(
+        &sandbox
+            .register_with_sdk("float", "m", format_2())
+            .expect(0),
+    );
     let again = register(&sandbox, "m", &[]).expect(0);
     assert!(
         model_id(&again) == old_format_id
@@ -138,13 +148,13 @@ fn a_killed_registration_resumes_without_redoing_finished_layers() {
     );
     let mut command = sandbox.command(&["model", "register", "float", "--name", "m"]);
     let mut child = command
-        .args(SEPARATE)
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
+    // Segment 2 is finished by the time that this one is written.
     while !sandbox
-        .path(&format!("{PROGRESS_FOLDER}/root-0002"))
+        .path(&format!("{PROGRESS_FOLDER}/segment-0004.bin"))
         .exists()
     {
         assert!(
@@ -169,9 +179,9 @@ fn a_killed_registration_resumes_without_redoing_finished_layers() {
             .map(|file| (file.ino(), file.modified().unwrap()))
             .unwrap()
     };
-    let files = ["segment-0002.bin", "oracle-002.obw"];
+    let files = ["segment-0001.bin", "segment-0002.bin"];
     let before = files.map(|file| file_identity(format!("{PROGRESS_FOLDER}/{file}")));
-    let resumed = register(&sandbox, "m", &SEPARATE).expect(0);
+    let resumed = register(&sandbox, "m", &[]).expect(0);
     assert!(
         resumed
             .stderr
@@ -184,7 +194,7 @@ fn a_killed_registration_resumes_without_redoing_finished_layers() {
         before
     );
     assert!(!sandbox.path(PROGRESS_FOLDER).exists());
-    register(&sandbox, "whole", &SEPARATE).expect(0);
+    register(&sandbox, "whole", &[]).expect(0);
     assert!(
         folder_contents(&sandbox.path("home/models/m"))
             == folder_contents(&sandbox.path("home/models/whole"))
@@ -193,7 +203,7 @@ fn a_killed_registration_resumes_without_redoing_finished_layers() {
 
 #[test]
 #[ignore = "long: one of several faults during a registration"]
-fn saved_progress_is_reused_only_if_intact_and_for_the_same_inputs() {
+fn saved_progress_of_separate_trees_is_reused_only_if_intact_and_for_the_same_inputs() {
     let sandbox = TestHome::empty();
     write_checkpoint(
         &sandbox,
@@ -203,13 +213,15 @@ fn saved_progress_is_reused_only_if_intact_and_for_the_same_inputs() {
             ..Options::for_family(Family::Llama)
         },
     );
-    let expected = model_id(&register(&sandbox, "whole", &SEPARATE).expect(0));
-    let replace = [&SEPARATE[..], &["--replace"]].concat();
-    // A name that is already taken makes the run fail at the very end, with all progress saved. The
-    // run keeps the separate trees of that name.
-    let register_until_failure = |extra_args: &[&str]| {
-        sandbox.register_toy("m", 5);
-        let stderr = register(&sandbox, "m", extra_args).expect(2).stderr;
+    // With separate trees, each segment is committed as soon as it is quantised, to a file of its own.
+    let separate = with_trees(Trees::Separate);
+    let register = |name, options| sandbox.register_with_sdk("float", name, options);
+    let expected = model_id(&register("whole", separate).expect(0));
+    let replace = separate.replace(true);
+    // A name that is already taken makes the run fail at the very end, with all progress saved.
+    let register_until_failure = |options| {
+        sandbox.register_format_2_toy("m", 5);
+        let stderr = register("m", options).expect(2).stderr;
         assert!(
             stderr.contains("--replace") && stderr.contains("the next run resumes"),
             "{stderr}"
@@ -234,14 +246,13 @@ fn saved_progress_is_reused_only_if_intact_and_for_the_same_inputs() {
             "\n{saved}"
         );
     };
-    register_until_failure(&["--format", "2"]);
+    register_until_failure(format_2());
     assert_saved("registration-progress-v1.txt");
-    register_until_failure(&["--codewords", "cached"]);
     assert!(
-        !register_until_failure(&[]).contains("resumed"),
-        "other options need other commitments"
+        !register_until_failure(separate).contains("resumed"),
+        "another format needs other weights"
     );
-    assert!(register_until_failure(&[]).contains("4 of 4 segments"));
+    assert!(register_until_failure(separate).contains("4 of 4 segments"));
     assert_saved("registration-progress-v1-format-3.txt");
     for damaged in [
         "segment-0001.bin",
@@ -253,18 +264,15 @@ fn saved_progress_is_reused_only_if_intact_and_for_the_same_inputs() {
         bytes[60] ^= 1;
         sandbox.write(&format!("{PROGRESS_FOLDER}/{damaged}"), &bytes);
     }
-    assert_eq!(
-        model_id(&register(&sandbox, "m", &replace).expect(0)),
-        expected
-    );
+    assert_eq!(model_id(&register("m", replace).expect(0)), expected);
     assert!(
         folder_contents(&sandbox.path("home/models/m"))
             == folder_contents(&sandbox.path("home/models/whole"))
     );
 
-    register_until_failure(&[]);
+    register_until_failure(separate);
     overwrite_tensor(&sandbox, "model.layers.0.mlp.up_proj.weight", &[0.25]);
-    let changed = register(&sandbox, "m", &replace).expect(0);
+    let changed = register("m", replace).expect(0);
     assert!(
         changed.stderr.contains("starting from the beginning"),
         "{}",
@@ -272,7 +280,7 @@ fn saved_progress_is_reused_only_if_intact_and_for_the_same_inputs() {
     );
     assert_eq!(
         model_id(&changed),
-        model_id(&register(&sandbox, "changed", &SEPARATE).expect(0))
+        model_id(&register("changed", separate).expect(0))
     );
     assert_ne!(model_id(&changed), expected);
 }
@@ -506,11 +514,18 @@ fn extended_precision_is_kept_by_a_name_and_recomputed_from_a_bare_registration(
     let sandbox = TestHome::empty();
     write_checkpoint(&sandbox, Family::Llama, &Options::for_family(Family::Llama));
     let extended = "--precision=extended";
-    for (flag, cause) in [
-        ("--weights=int8", "--precision"),
-        ("--format=2", "extended precision"),
+    let in_format_2 = format_2().precision(Precision::Extended);
+    for (refused, cause) in [
+        (
+            register(&sandbox, "m", &[extended, "--weights=int8"]),
+            "--precision",
+        ),
+        (
+            sandbox.register_with_sdk("float", "m", in_format_2),
+            "extended precision",
+        ),
     ] {
-        let stderr = register(&sandbox, "m", &[extended, flag]).expect(2).stderr;
+        let stderr = refused.expect(2).stderr;
         assert!(stderr.contains(cause), "{stderr}");
     }
     let id = |name: &str, args: &[&str]| model_id(&register(&sandbox, name, args).expect(0));
@@ -547,7 +562,6 @@ fn slices_are_kept_by_a_name_and_recomputed_from_a_bare_registration() {
     };
     for (flag, cause) in [
         ("--weights=int8", "--slice-weights"),
-        ("--format=2", "sliced layers"),
         ("--hidden", "cannot be hidden"),
     ] {
         let stderr = sliced(&[flag]).expect(2).stderr;
@@ -568,7 +582,7 @@ fn slices_are_kept_by_a_name_and_recomputed_from_a_bare_registration() {
 }
 
 #[test]
-fn layer_features_give_way_to_int8_or_are_refused_with_the_cause() {
+fn a_name_keeps_int8_weights_and_layer_features_are_refused_with_the_cause() {
     let sandbox = TestHome::empty();
     write_checkpoint(
         &sandbox,
@@ -578,15 +592,18 @@ fn layer_features_give_way_to_int8_or_are_refused_with_the_cause() {
     let id = |name: &str, args: &[&str]| model_id(&register(&sandbox, name, args).expect(0));
     let int8 = id("old", &["--weights", "int8"]);
     assert_eq!(id("old", &[]), int8);
-    assert_eq!(id("format-2", &["--format", "2"]), int8);
     assert_ne!(id("new", &[]), int8);
     id("hidden", &["--hidden"]);
-    for [flag, value] in [["--format", "2"], ["--basis", "rotated"]] {
-        let stderr = register(&sandbox, "m", &["--weights", "int16", flag, value])
-            .expect(2)
-            .stderr;
+    for (refused, remedy) in [
+        (
+            sandbox.register_with_sdk("float", "m", format_2().weights(Weights::Int16)),
+            "format 2",
+        ),
+        (register(&sandbox, "m", &["--basis", "rotated"]), "--basis"),
+    ] {
+        let stderr = refused.expect(2).stderr;
         assert!(
-            stderr.contains("norms after its branches") && stderr.contains(flag),
+            stderr.contains("norms after its branches") && stderr.contains(remedy),
             "{stderr}"
         );
     }
@@ -598,7 +615,7 @@ pub fn register_with_recipe(home: &TestHome, release: &str) -> std::path::PathBu
     use obelysk_runtime::{host::LogHost, register};
     let cache = HomeFolder::find(Some(home.path("home"))).unwrap();
     let cache = cache.recipe_cache(&Defaults::named(release).unwrap());
-    let options = register::RegisterOptions::default();
+    let options = RegisterOptions::default();
     let model = register::register(&LogHost, &cache, &home.path("float"), "earlier", &options);
     model.unwrap().path
 }

@@ -308,7 +308,7 @@ fn leader_failover_during_a_proof_does_not_change_its_bytes() {
     ]);
     let mut client = Running::new(client.spawn().expect("starts"));
     wait_until("work items are accepted", || {
-        (replicas[0].accepted_items(&home).len() > 12).then_some(())
+        (replicas[0].accepted_items(&home).len() > 6).then_some(())
     });
     running[0].kill();
     let killed_at = Instant::now();
@@ -339,10 +339,10 @@ fn leader_failover_during_a_proof_does_not_change_its_bytes() {
         reproved.is_empty(),
         "accepted before, and proved again: {reproved:?}"
     );
-    // The job has four kinds of work for each of ten segments. The bound allows eight more items.
+    // The job has three kinds of work for each of eight groups. The bound allows eight more items.
     assert!(
         !new_leader.accepted_items(&home).is_empty()
-            && new_leader.accepted_items(&home).len() + accepted.len() <= 4 * 10 + 8,
+            && new_leader.accepted_items(&home).len() + accepted.len() <= 3 * 8 + 8,
         "each remaining item is proved only once"
     );
 

@@ -88,7 +88,7 @@ fn home_with_checkpoint() -> TestHome {
 
 /// The run is stopped at its registration, which is slow and which the demo of `.ci/run` completes.
 #[test]
-fn the_built_in_model_is_unpacked_and_validated_for_a_registration_with_int8_weights() {
+fn the_built_in_model_is_unpacked_and_validated_for_a_registration() {
     let sandbox = TestHome::empty();
     let mut child = sandbox
         .command(&["run", "--verbose", "--model", "pocket"])
@@ -108,7 +108,8 @@ fn the_built_in_model_is_unpacked_and_validated_for_a_registration_with_int8_wei
     killed.expect("killed");
     assert!(
         registration.contains("cache/pocket")
-            && registration.contains("--name pocket --weights int8"),
+            && registration.contains("--name pocket")
+            && !registration.contains("--weights"),
         "{registration}"
     );
 }

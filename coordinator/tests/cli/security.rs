@@ -2,22 +2,22 @@
 //! of stretched registrations, and the worked table of `docs/specification/soundness.md` §8.
 
 use crate::nodes::{coordinator_with, node, token};
-use crate::toy::TestHome;
+use crate::toy::{TestHome, with_trees};
 use obelysk_model::import::ModelConfig;
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_model::{preset, validate};
+use obelysk_protocol::circuit::Segments;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence, build, exp_tables};
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252, Transcript, pow_ok};
-use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
     self, ForkSeeds, SegmentBoundaries, SegmentInstance, Statement, absorb_closing, absorb_roots,
-    input_for_segment, main_transcript, open_statement, segment_fork, verify_aggregated,
-    verify_claims, verify_segment,
+    segment_fork,
 };
+use obelysk_protocol::verifier::boundary::input_for_segment;
 use obelysk_protocol::verifier::bytes::Reader;
-use obelysk_protocol::verifier::groups::{self, Groups, ProofLayout, span_circuit};
+use obelysk_protocol::verifier::groups::{self, Groups, span_circuit};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::{
     CombinedProof, OpeningError, absorb_all, label, row_vars,
@@ -25,8 +25,11 @@ use obelysk_protocol::verifier::opening::{
 use obelysk_protocol::verifier::plan::item_count;
 use obelysk_protocol::verifier::proof::{Header, Proof, opening_shape, read_segment};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
-use obelysk_protocol::verifier::soundness;
-use obelysk_sdk::Security;
+use obelysk_protocol::verifier::seed::{main_transcript, open_statement};
+use obelysk_protocol::verifier::segment::verify as verify_claims;
+use obelysk_protocol::verifier::ungrouped::{verify_aggregated, verify_segment};
+use obelysk_protocol::verifier::{VerifyError, soundness};
+use obelysk_sdk::{Security, Trees};
 use obelysk_shard::kernels::CommitKernels as _;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::registration::blank_input;
@@ -46,7 +49,7 @@ fn register(sandbox: &TestHome, extra_args: &[&str]) -> crate::toy::RunOutput {
     )
 }
 
-fn home_with_toy(level: &str, trees: &str) -> TestHome {
+fn home_with_toy(level: Security, trees: Trees) -> TestHome {
     let sandbox = TestHome::empty();
     // Longer rows than the toy's usual ones keep the stored proof small.
     let shape = toy::Shape {
@@ -56,7 +59,10 @@ fn home_with_toy(level: &str, trees: &str) -> TestHome {
     };
     let model = toy::model_with_shape(5, shape);
     model.save(&sandbox.path("source"), None).unwrap();
-    register(&sandbox, &["--security", level, "--trees", trees]).expect(0);
+    let options = with_trees(trees).security(level);
+    sandbox
+        .register_with_sdk("source", "toy", options)
+        .expect(0);
     sandbox
 }
 
@@ -68,7 +74,7 @@ fn verified_bits(sandbox: &TestHome) -> f64 {
 #[test]
 #[ignore = "long: proves without layer groups"]
 fn proofs_reach_110_bits_in_every_mode() {
-    let sandbox = home_with_toy("110", "joint");
+    let sandbox = home_with_toy(Security::Bits110, Trees::Joint);
     for mode in ["0", "1", "2"] {
         sandbox.prove(&["--ids", "1,2,3", "--mode", mode], "p.obk");
         assert!((110.0..111.0).contains(&verified_bits(&sandbox)), "{mode}");
@@ -79,7 +85,7 @@ fn proofs_reach_110_bits_in_every_mode() {
 #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn proofs_reach_128_bits_with_the_same_bytes_on_a_cluster() {
     // The stored proof has separate trees.
-    let sandbox = home_with_toy("128", "separate");
+    let sandbox = home_with_toy(Security::Bits128, Trees::Separate);
     let (_coordinator, address) = coordinator_with(&sandbox, &["--model", "toy"]);
     let _node = node(&sandbox, &token(&sandbox), &["--model", "toy"]);
     for mode in ["1", "2"] {
@@ -178,7 +184,10 @@ fn circuits(descriptor: &Descriptor, input: &PublicInput) -> [Circuit; 3] {
 fn verifier_bits(model: &Registered, mode: Mode, circuits: &[Circuit]) -> f64 {
     let mut entries = soundness::budget(model, mode, circuits);
     if mode == Mode::Aggregated {
-        entries.extend(soundness::aggregated_budget(model));
+        entries.extend(soundness::opening_budget(
+            model,
+            Segments::new(&model.descriptor, 1),
+        ));
     }
     soundness::minimum(&entries)
 }
@@ -231,7 +240,7 @@ fn merged_layers_reach_the_level() {
         for tokens in [1, 64, 192, 320] {
             let input = blank_input(&descriptor, tokens);
             let statement = Statement::for_registered_suite(&model, input, 2).unwrap();
-            let layout = ProofLayout::new(&model, &statement.input);
+            let layout = model.layout(statement.input.tokens());
             assert!(layout.spans().count() < 10, "{tokens}");
             for span in layout.spans() {
                 let circuit = span_circuit(&model, &statement, span).unwrap().into_owned();
@@ -258,11 +267,7 @@ fn hidden_weights_with_long_rows_are_stretched_to_reach_110_bits() {
             model.row_log = row_log;
         }
         let model = registration(&descriptor, Security::Bits110, 3);
-        assert_eq!(
-            model.security.unpack().is_stretched,
-            is_stretched,
-            "{row_log}"
-        );
+        assert_eq!(model.security.is_stretched, is_stretched, "{row_log}");
         assert!(verifier_bits(&model, Mode::Forked, &circuits) >= 110.0);
     }
 }
@@ -301,7 +306,7 @@ fn table_cells(model: &Registered, circuits: &[Circuit]) -> Vec<String> {
         .to_string();
     // The two highest bits are flags.
     let mut s = usize::from(security.g_seed % 64);
-    if security.unpack().is_stretched {
+    if security.is_stretched {
         v = 1;
         d = "1/17".to_owned();
         s += tree_log;
@@ -366,11 +371,7 @@ fn worked_table_follows_from_the_formula() {
                 |security| {
                     security.queries = 1024;
                     security.g_fold = 40;
-                    security.g_seed += if security.unpack().is_stretched {
-                        0
-                    } else {
-                        16
-                    };
+                    security.g_seed += if security.is_stretched { 0 } else { 16 };
                 },
             ];
             for change in changes {
@@ -454,7 +455,8 @@ impl Stretched {
     }
 
     fn verdict(&self) -> Result<f64, VerifyError> {
-        aggregate::verify::<Blake2s>(&self.model, &self.proof).map(|a| a.security_bits)
+        obelysk_protocol::verifier::parsed::verify::<Blake2s>(&self.model, &self.proof)
+            .map(|a| a.security_bits)
     }
 
     fn boundaries(&self, index: usize) -> SegmentBoundaries<'_> {
@@ -567,7 +569,7 @@ fn a_segment_verifies_only_in_a_stretched_fork() {
         &segment.claims,
     );
     let instance = SegmentInstance::new(1, circuit, proof.header.roots[1]);
-    let verdict = aggregate::verify_segment_opening(
+    let verdict = obelysk_protocol::verifier::ungrouped::verify_segment_opening(
         model,
         statement,
         plain,

@@ -45,12 +45,10 @@ impl TestHome {
 
     /// Makes this home folder use the kernels that other tests have compiled.
     pub fn share_kernel_cache(&self) {
-        for name in ["home/cache/cuda", "home/cache/shim"] {
-            let cache = self.path(name);
-            if !cache.exists() {
-                std::fs::create_dir_all(self.path("home/cache")).expect("a folder");
-                std::os::unix::fs::symlink(env!("CARGO_TARGET_TMPDIR"), cache).expect("a link");
-            }
+        let cache = self.path("home/cache/cuda");
+        if !cache.exists() {
+            std::fs::create_dir_all(self.path("home/cache")).expect("a folder");
+            std::os::unix::fs::symlink(env!("CARGO_TARGET_TMPDIR"), cache).expect("a link");
         }
     }
 }

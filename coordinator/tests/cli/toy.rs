@@ -3,13 +3,19 @@
 
 use obelysk_model::{IntegerModel, toy};
 use obelysk_node::{NodeBackend, NodeSuite};
+use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::registered::SecurityParams;
-use obelysk_shard::registration::register;
-use serde_json::Value;
+use obelysk_sdk::{Event, Home, RegisterOptions, Trees};
+use obelysk_shard::registration::{register, register_groups};
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::sync::{Arc, Mutex};
 use tempfile::TempDir;
+
+/// An arbitrary stand-in for the digest of a toy's manifest.
+const MANIFEST_DIGEST: [u8; 32] = [7; 32];
 
 /// A temporary working directory that contains the CLI's home folder (`home`). It is deleted after
 /// the test.
@@ -85,6 +91,32 @@ fn allow_all(args: &[&str]) -> Option<String> {
     (verifies && !has_policy).then(|| format!("--allow={}", codes.join(",")))
 }
 
+/// Adds the word `cluster` before one of its commands. Tests may leave it out, to stay short.
+fn with_group<'a>(args: &[&'a str]) -> Vec<&'a str> {
+    const GLOBAL_OPTIONS_WITH_VALUES: [&str; 3] = ["--home", "--log-format", "--transport"];
+    const CLUSTER_COMMANDS: [&str; 7] = [
+        "admin",
+        "autoscale",
+        "client",
+        "job",
+        "status",
+        "token",
+        "top",
+    ];
+    let mut position = 0;
+    while let Some(option) = args.get(position).filter(|it| it.starts_with('-')) {
+        position += 1 + usize::from(GLOBAL_OPTIONS_WITH_VALUES.contains(option));
+    }
+    let mut words = args.to_vec();
+    if args
+        .get(position)
+        .is_some_and(|it| CLUSTER_COMMANDS.contains(it))
+    {
+        words.insert(position, "cluster");
+    }
+    words
+}
+
 impl TestHome {
     /// Creates a home folder with a toy model registered as `toy`.
     pub fn with_toy() -> Self {
@@ -97,7 +129,8 @@ impl TestHome {
         Self(tempfile::tempdir().expect("temporary folder"))
     }
 
-    /// Registers the toy model generated from `seed` as `name`, and returns its folder.
+    /// Registers the toy model generated from `seed` as `name`, and returns its folder. It has two
+    /// layer groups.
     pub fn register_toy(&self, name: &str, seed: u64) -> PathBuf {
         // The argument is log2 of the code's blow-up factor.
         self.register_toy_with_security(name, seed, SecurityParams::standard(2))
@@ -110,27 +143,11 @@ impl TestHome {
         seed: u64,
         security: SecurityParams,
     ) -> PathBuf {
-        let folder = self.path(&format!("home/models/{name}"));
-        let model = self.save_integer_toy(&format!("home/models/{name}"), seed);
-        // `[7; 32]` is an arbitrary stand-in for the manifest's digest.
-        let registered = register::<NodeSuite, _>(
-            &NodeBackend::default(),
-            &model,
-            security,
-            [7; 32],
-            &folder,
-            &|_| (),
-        );
-        std::fs::write(
-            folder.join("registered.obr"),
-            registered.expect("registers").write(),
-        )
-        .expect("written");
-        folder
+        self.register_with_groups(name, &toy::model(seed), security)
     }
 
-    /// Registers a toy model with `layers` layers of at least one segment each, so that a proof
-    /// takes long enough to inject a fault.
+    /// Registers a toy model with `layers` layers and as many groups, so that a proof takes long
+    /// enough to inject a fault.
     pub fn register_layered_toy(&self, name: &str, seed: u64, layers: usize) {
         self.register_shaped_toy(
             name,
@@ -142,25 +159,92 @@ impl TestHome {
         );
     }
 
-    /// Registers a toy model of the given shape.
+    /// Registers a toy model of the given shape, with one group for each layer and at least two.
     pub fn register_shaped_toy(&self, name: &str, seed: u64, shape: toy::Shape) {
-        let folder = self.path(&format!("home/models/{name}"));
         let model = toy::model_with_shape(seed, shape);
+        self.register_with_groups(name, &model, SecurityParams::standard(2));
+    }
+
+    fn register_with_groups(
+        &self,
+        name: &str,
+        model: &IntegerModel,
+        security: SecurityParams,
+    ) -> PathBuf {
+        // The head has no weights, so it joins the last layer. The embedding joins the first, unless
+        // that would leave one group.
+        let sizes = match model.descriptor.layer_count() {
+            1 => vec![1, 2],
+            layers => [vec![2], vec![1; layers - 2], vec![2]].concat(),
+        };
+        let groups = Groups::from_sizes(sizes).expect("groups");
+        let folder = self.path(&format!("home/models/{name}"));
         model.save(&folder, None).expect("saved");
-        let security = SecurityParams::standard(2);
-        let registered = register::<NodeSuite, _>(
+        let registered = register_groups::<NodeSuite, _>(
             &NodeBackend::default(),
-            &model,
+            model,
+            &groups,
             security,
-            [7; 32],
+            MANIFEST_DIGEST,
             &folder,
             &|_| (),
         );
-        std::fs::write(
-            folder.join("registered.obr"),
-            registered.expect("registers").write(),
-        )
-        .expect("written");
+        let bytes = registered.expect("registers").write();
+        std::fs::write(folder.join("registered.obr"), bytes).expect("written");
+        folder
+    }
+
+    /// Registers the toy model in format 2, which has separate trees and no layer groups. Only for
+    /// tests of that format.
+    pub fn register_format_2_toy(&self, name: &str, seed: u64) {
+        let folder = self.path(&format!("home/models/{name}"));
+        let model = self.save_integer_toy(&format!("home/models/{name}"), seed);
+        let registered = register::<NodeSuite, _>(
+            &NodeBackend::default(),
+            &model,
+            SecurityParams::standard(2),
+            MANIFEST_DIGEST,
+            &folder,
+            &|_| (),
+        );
+        let bytes = registered.expect("registers").write();
+        std::fs::write(folder.join("registered.obr"), bytes).expect("written");
+    }
+
+    /// Registers a folder of this test, or else a built-in model, through the SDK. That can make
+    /// formats that the command no longer offers. The result looks like that of `model register --json`.
+    pub fn register_with_sdk(
+        &self,
+        source: &str,
+        name: &str,
+        options: RegisterOptions,
+    ) -> RunOutput {
+        let notes = Arc::new(Mutex::new(String::new()));
+        let shared = Arc::clone(&notes);
+        let home = Home::at(self.path("home")).expect("a home folder");
+        let home = home.on_event(move |event| {
+            if let Event::Note(note) = event {
+                *shared.lock().expect("not poisoned") += &format!("{note}\n");
+            }
+        });
+        let folder = self.path(source);
+        let source = folder
+            .to_str()
+            .filter(|_| folder.exists())
+            .unwrap_or(source);
+        let (code, stdout, error) = match home.register(source, name, &options) {
+            Ok(model) => {
+                let result = json!({ "model_id": hex::encode(model.id()) });
+                (0, result.to_string(), String::new())
+            }
+            Err(error) => (2, String::new(), error.to_string()),
+        };
+        let stderr = format!("{}{error}", notes.lock().expect("not poisoned"));
+        RunOutput {
+            code: Some(code),
+            stdout,
+            stderr,
+        }
     }
 
     /// Saves the integer toy model generated from `seed` in `folder`, without registering it.
@@ -197,7 +281,7 @@ impl TestHome {
             .current_dir(self.0.path())
             .arg("--home")
             .arg(self.path("home"))
-            .args(args)
+            .args(with_group(args))
             .args(allow_all(args))
             .stdin(Stdio::null());
         let has_any = |words: [&str; 2]| words.iter().any(|word| args.contains(word));
@@ -227,6 +311,11 @@ impl TestHome {
     pub fn write(&self, name: &str, bytes: &[u8]) {
         std::fs::write(self.path(name), bytes).expect("written");
     }
+}
+
+/// Returns the default options of a registration, but with these trees.
+pub fn with_trees(trees: Trees) -> RegisterOptions {
+    RegisterOptions::default().trees(trees)
 }
 
 /// The files of a test home, held in memory, from which further homes are made without repeating

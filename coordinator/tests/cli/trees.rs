@@ -1,10 +1,11 @@
-//! Tests `model register --trees` and `--groups`: which trees a registration gets, and that the
+//! Tests `model register --groups`: which trees a registration gets, and that the
 //! commands that prove, inspect and check follow them.
 
 use crate::registering::{model_id, overwrite_tensor, register, write_checkpoint};
-use crate::toy::{TestHome, folder_contents};
+use crate::toy::{TestHome, folder_contents, with_trees};
 use obelysk_model::tiny::{Family, Options};
 use obelysk_model::toy::{self, Int16Toy};
+use obelysk_sdk::Trees;
 use std::fs;
 
 /// Runs a command that has no spaces in its arguments.
@@ -18,10 +19,14 @@ fn a_registration_keeps_its_trees_and_they_set_the_default_mode() {
     let sandbox = TestHome::empty();
     sandbox.save_integer_toy("integer", 5);
     let json = |command: &str| run(&sandbox, command).expect(0).json();
-    for (trees, default_mode) in [("groups", 2), ("joint", 2), ("separate", 1)] {
-        let first = json(&format!(
-            "model register integer --name {trees} --trees {trees}"
-        ));
+    let register = |name, options| {
+        sandbox
+            .register_with_sdk("integer", name, options)
+            .expect(0)
+    };
+    for (kind, default_mode) in [(Trees::Groups, 2), (Trees::Joint, 2), (Trees::Separate, 1)] {
+        let trees = kind.name();
+        let first = register(trees, with_trees(kind)).json();
         assert_eq!(
             json(&format!("model show {trees} --tokens 4"))["trees"],
             trees
@@ -57,7 +62,7 @@ fn a_registration_keeps_its_trees_and_they_set_the_default_mode() {
         assert_eq!(sizes["joint_opening_bytes"].is_u64(), trees != "separate");
         assert_eq!(sizes["groups"].is_array(), trees == "groups");
     }
-    let chosen = json("model register integer --name rows --trees joint --row-log 10");
+    let chosen = register("rows", with_trees(Trees::Joint).row_log(10)).json();
     assert_eq!(json("model show rows --tokens 4")["row_log"], 10);
     assert_eq!(
         json("model register integer --name rows")["model_id"],
@@ -67,13 +72,6 @@ fn a_registration_keeps_its_trees_and_they_set_the_default_mode() {
     assert_eq!(json("model show default --tokens 4")["trees"], "groups");
     let shown = json("model show default");
     assert_eq!(shown["tokens"], shown["positions"]);
-    let cached = "model register integer --name cached --trees joint --codewords cached";
-    assert!(
-        run(&sandbox, cached)
-            .expect(2)
-            .stderr
-            .contains("--trees separate")
-    );
 }
 
 #[test]
@@ -84,7 +82,11 @@ fn model_check_recomputes_a_joint_tree() {
         ..Options::for_family(Family::Llama)
     };
     write_checkpoint(&sandbox, Family::Llama, &options);
-    let id = model_id(&register(&sandbox, "m", &["--trees", "joint"]).expect(0));
+    let id = model_id(
+        &sandbox
+            .register_with_sdk("float", "m", with_trees(Trees::Joint))
+            .expect(0),
+    );
     let check = || run(&sandbox, "model check m --source float");
     assert_eq!(model_id(&check().expect(0)), id);
     overwrite_tensor(&sandbox, "model.layers.0.mlp.up_proj.weight", &[0.25]);
@@ -118,17 +120,22 @@ fn a_name_keeps_its_groups_and_a_conversion_gives_the_id_of_a_new_registration()
     // An encoder's head has no weights, and stays in the last group.
     assert_eq!(shown["groups"], serde_json::json!([1, 1, 2]));
     run(&sandbox, "model check three --source integer").expect(0);
-    id("integer --name short --trees joint --row-log 10");
+    let options = with_trees(Trees::Joint).row_log(10);
+    let joint = model_id(
+        &sandbox
+            .register_with_sdk("integer", "short", options)
+            .expect(0),
+    );
+    // A script that has always asked for one group keeps its id.
+    assert_eq!(id("integer --name short --groups 1"), joint);
     assert_eq!(id("home/models/short --name converted --groups 3"), three);
     assert_eq!(
         id("home/models/three --name one --groups 1"),
-        id("integer --name joint --trees joint")
+        id("integer --name two --groups 2")
     );
     for (options, cause) in [
         ("--groups 4", "1 to 3 groups"),
         ("--groups 0", "--groups"),
-        ("--groups 2 --trees joint", "only to --trees groups"),
-        ("--groups 2 --codewords cached", "stores no codewords"),
         ("--groups 2", "--replace"),
     ] {
         assert_refused(
@@ -216,22 +223,19 @@ fn validate_assumes_the_layout_that_register_chooses() {
 fn chain_cost_counts_groups_only_if_registered_for_the_contract() {
     let sandbox = TestHome::empty();
     sandbox.save_integer_toy("integer", 5);
-    let forecast = |trees: &str| {
-        run(
-            &sandbox,
-            &format!("model register integer --name m --replace --trees {trees}"),
-        )
-        .expect(0);
+    let forecast = |trees| {
+        let options = with_trees(trees).replace(true);
+        sandbox.register_with_sdk("integer", "m", options).expect(0);
         run(&sandbox, "chain cost --model m").expect(0).json()
     };
-    let mut grouped = forecast("groups");
+    let mut grouped = forecast(Trees::Groups);
     let compressed = grouped
         .as_object_mut()
         .unwrap()
         .remove("compressed")
         .unwrap();
     assert!(compressed["submit"]["l2_gas"].as_u64() < grouped["submit"]["l2_gas"].as_u64());
-    assert_eq!(grouped, forecast("joint"));
+    assert_eq!(grouped, forecast(Trees::Joint));
     let command = "model register integer --name c --suite poseidon252 --groups 2 --row-log 6";
     run(&sandbox, command).expect(0);
     let cost = run(&sandbox, "chain cost --model c").expect(0).json();

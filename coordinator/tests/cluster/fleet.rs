@@ -10,11 +10,11 @@ use crate::loopback::{
     FaultyEngine, Outcome, TIMEOUT, admissions, config, new_membership, node, prove, start,
     wait_for_nodes,
 };
-use crate::toy::{MODEL, Toy, expected_proof, spec, toy, ungrouped_spec};
+use crate::toy::{MODEL, Toy, expected_proof, spec, toy};
 use obelysk_coordinator::{Coordinator, Handle, ProofChecker};
 use obelysk_node::engine::{
-    CheckError, Checker, Engine, EngineError, GroupChecker, Pieces, Trial, Verdict, WorkKind,
-    WorkOutput, WorkRequest,
+    CheckError, Checker, Engine, EngineError, GroupChecker, Trial, WorkKind, WorkOutput,
+    WorkRequest,
 };
 use obelysk_node::error::{NodeError, TransportError};
 use obelysk_node::watch::WatchExt as _;
@@ -26,46 +26,22 @@ use obelysk_protocol::verifier::registered::Registered;
 /// Id of the toy's calibration model.
 pub const CALIBRATION_MODEL: [u8; 32] = [9; 32];
 
-/// The toy checker, extended with a calibration trial, which has separate segments like the real one.
+/// The toy checker, extended with a calibration trial.
 pub struct CalibratingChecker;
 
 impl Checker for CalibratingChecker {
-    fn groups(&self, spec: &[u8]) -> Option<Box<dyn GroupChecker + '_>> {
-        Some(Box::new(toy().group_job(spec)?))
+    fn job(&self, spec: &[u8]) -> Result<Box<dyn GroupChecker + '_>, CheckError> {
+        Ok(Box::new(toy().group_job(spec)))
     }
 
     fn registration(&self, model: &[u8; 32]) -> Option<Arc<Registered>> {
         toy().registration(model)
     }
 
-    fn segments(&self, spec: &[u8]) -> Result<u32, CheckError> {
-        toy().segments(spec)
-    }
-
-    fn check(
-        &self,
-        spec: &[u8],
-        kind: WorkKind,
-        segment: u32,
-        inputs: &[&[u8]],
-        extra: &[u8],
-        output: &[u8],
-    ) -> Verdict {
-        toy().check(spec, kind, segment, inputs, extra, output)
-    }
-
-    fn challenge(&self, spec: &[u8], commits: &[&[u8]]) -> Result<Vec<u8>, CheckError> {
-        toy().challenge(spec, commits)
-    }
-
-    fn finish(&self, spec: &[u8], pieces: Pieces<'_>) -> Result<Vec<u8>, CheckError> {
-        toy().finish(spec, pieces)
-    }
-
     fn trial(&self, number: u64) -> Option<Trial> {
         Some(Trial {
             model: CALIBRATION_MODEL,
-            spec: ungrouped_spec(3, number, 0),
+            spec: spec(3, number),
             segments: 3,
         })
     }
@@ -73,38 +49,32 @@ impl Checker for CalibratingChecker {
 
 /// The toy checker of a coordinator on which the model is not registered, as can happen to a new
 /// leader after failover.
-struct CheckerWithoutModel;
+#[derive(Default)]
+struct CheckerWithoutModel(AtomicBool);
 
 impl Checker for CheckerWithoutModel {
-    fn segments(&self, spec: &[u8]) -> Result<u32, CheckError> {
-        toy().segments(spec)
-    }
-
-    fn check(&self, _: &[u8], _: WorkKind, _: u32, _: &[&[u8]], _: &[u8], _: &[u8]) -> Verdict {
-        Verdict::Reject("the model is not registered".to_owned())
-    }
-
-    fn knows(&self, _: &[u8]) -> Result<(), CheckError> {
-        Err(CheckError::Spec(
-            "the model is not registered at this coordinator".to_owned(),
-        ))
-    }
-
-    fn challenge(&self, spec: &[u8], commits: &[&[u8]]) -> Result<Vec<u8>, CheckError> {
-        toy().challenge(spec, commits)
-    }
-
-    fn finish(&self, spec: &[u8], pieces: Pieces<'_>) -> Result<Vec<u8>, CheckError> {
-        toy().finish(spec, pieces)
+    fn job(&self, spec: &[u8]) -> Result<Box<dyn GroupChecker + '_>, CheckError> {
+        if self.0.load(Ordering::SeqCst) {
+            return Err(CheckError::Spec(
+                "the model is not registered at this coordinator".to_owned(),
+            ));
+        }
+        Ok(Box::new(toy().group_job(spec)))
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_coordinator_without_the_model_blames_no_node() {
-    let handle = Coordinator::start(config(), admissions(), Arc::new(CheckerWithoutModel), None)
+    let checker = Arc::new(CheckerWithoutModel::default());
+    let handle = Coordinator::start(config(), admissions(), checker.clone(), None)
         .await
         .expect("starts");
-    let _honest_nodes = ["one", "two"].map(|name| node(&handle, name, toy()));
+    // The model is gone by the time that the first result arrives.
+    let engine = Arc::new(FaultyEngine(move |_: &WorkRequest, outcome: Outcome| {
+        checker.0.store(true, Ordering::SeqCst);
+        outcome
+    }));
+    let _honest_nodes = ["one", "two"].map(|name| node(&handle, name, engine.clone()));
     wait_for_nodes(&handle, 2).await;
     let (result, events) = prove(&handle, spec(3, 1)).await;
     let reason = result
@@ -213,8 +183,8 @@ async fn a_node_is_calibrated_once_and_then_works() {
     wait_for_nodes(&handle, 1).await;
     assert_eq!(
         engine.calibration_item_count.load(Ordering::SeqCst),
-        12,
-        "three segments of four kinds"
+        9,
+        "three groups of three kinds"
     );
     // A toy job has a number of groups and a seed. The 64 below is the size of the toy's
     // boundaries, in bytes.
@@ -222,7 +192,7 @@ async fn a_node_is_calibrated_once_and_then_works() {
     assert!(
         prove(&handle, spec.clone()).await.0.expect("proved").proof == expected_proof(&spec, 64)
     );
-    assert_eq!(engine.calibration_item_count.load(Ordering::SeqCst), 12);
+    assert_eq!(engine.calibration_item_count.load(Ordering::SeqCst), 9);
     handle.shutdown().await;
     node.await
         .expect("no panic")
@@ -231,7 +201,7 @@ async fn a_node_is_calibrated_once_and_then_works() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_fails_calibration_is_refused_with_the_reason() {
-    for kind in WorkKind::ALL {
+    for kind in WorkKind::OF_GROUP {
         let handle = start_calibrating().await;
         let run = Node::run_until(
             node_config("liar"),
@@ -271,7 +241,8 @@ async fn the_real_calibration_is_passed_in_time() {
     let checker = ProofChecker::<NodeSuite, _>::new(NodeBackend::default(), [])
         .with_trial(folder.registered.clone());
     let error = checker
-        .segments(&calibration::spec(folder.id, 1).encode())
+        .job(&calibration::spec(folder.id, 1).encode())
+        .and_then(|job| job.plan())
         .expect_err("the calibration model is not available for jobs");
     assert!(error.to_string().contains("calibration"), "{error}");
     let handle = Coordinator::start(config(), admissions(), Arc::new(checker), None)

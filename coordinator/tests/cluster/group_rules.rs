@@ -4,37 +4,16 @@
 //! - A rejected result opens no dispute, and gets nobody but its author quarantined.
 //! - Hidden states are read only for the pieces that were disputed, or at a contested boundary.
 //! - A contested boundary retracts its two pieces and nothing else.
-//! - A piece needs no lease for its opening.
 //! - The states that stages offer stay on their nodes, so they are not in the log.
 //! - No node's forward result is accepted against the state that its own commit named.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::toy::{MODEL, contested_group};
+use crate::toy::contested_group;
 use crate::toy_groups::Cheat;
 use obelysk_coordinator::core::{Effect, Fact, Input, JobEvent, JobId, Needs, NodeId, State, Work};
 use obelysk_node::engine::{Verdict, WorkKind};
 use obelysk_test_support::SplitMix64;
-
-/// What a simulated job consists of.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Format {
-    Groups,
-    /// The separate segments of the earlier formats.
-    Segments,
-}
-
-impl Format {
-    /// Three seeds in four use layer groups, whatever their remainder modulo 4, from which the
-    /// simulations derive other choices.
-    pub const fn of_seed(seed: u64) -> Self {
-        if (seed + seed / 4) % 4 == 2 {
-            Self::Segments
-        } else {
-            Self::Groups
-        }
-    }
-}
 
 /// A liar that keeps up a [`Cheat`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,12 +26,8 @@ pub struct Cheater {
 }
 
 impl Cheater {
-    /// Chooses whether and how a liar cheats. Without layer groups this draws no random number, so
-    /// that the regression seeds repeat their runs.
-    pub fn choose(format: Format, random: &mut SplitMix64) -> Option<Self> {
-        if format == Format::Segments {
-            return None;
-        }
+    /// Chooses whether and how a liar cheats.
+    pub fn choose(random: &mut SplitMix64) -> Option<Self> {
         let cheats = [Cheat::FalseState, Cheat::OtherInput, Cheat::Framing];
         Some(Self {
             cheat: *cheats.get(random.below(4) as usize)?,
@@ -83,12 +58,10 @@ pub enum GroupBug {
     WrongBoundary,
     /// Contested pieces are checked again without the hidden states.
     NoStates,
-    /// A rejected piece is held against its commit too, as a segment's proof is.
+    /// A rejected piece is held against its commit too.
     SharedBlame,
     /// A valid piece that contradicts a hidden state is held against its author alone.
     SoleBlame,
-    /// The scheduler hears of the model's groups only after it has opened the job.
-    LateMark,
     /// The scheduler is not told that a state was lost with its node.
     SilentLoss,
 }
@@ -109,11 +82,10 @@ impl std::ops::AddAssign for Coverage {
     }
 }
 
-/// The rules for one scheduler. They do nothing until its model is marked.
+/// The rules for one scheduler.
 #[derive(Debug, Default)]
 pub struct GroupRules {
     bug: Option<GroupBug>,
-    is_marked: bool,
     /// The boundaries that the scheduler was told to contest.
     contested: BTreeSet<(JobId, u32)>,
     disputed: BTreeSet<(JobId, Work)>,
@@ -129,16 +101,9 @@ impl GroupRules {
         }
     }
 
-    pub fn mark(&mut self, state: &mut State) {
-        self.is_marked = true;
-        if self.bug != Some(GroupBug::LateMark) {
-            state.mark_grouped(MODEL);
-        }
-    }
-
     /// Returns whether the checker gets an item's hidden states, and not only their digests.
     pub fn reads_states(&self, state: &State, job: JobId, work: Work) -> bool {
-        state.checks_states(job, work) && !(self.is_marked && self.bug == Some(GroupBug::NoStates))
+        state.checks_states(job, work) && self.bug != Some(GroupBug::NoStates)
     }
 
     /// Applies an input to the scheduler. Returns its effects, or the invariant that they break.
@@ -169,14 +134,9 @@ impl GroupRules {
                 self.disputed.insert((*job, *work));
             }
         }
-        if self.is_marked {
-            if self.bug == Some(GroupBug::LateMark) && matches!(input, Input::JobSubmitted { .. }) {
-                state.mark_grouped(MODEL);
-            }
-            check_consequences(&input, &effects, coverage)?;
-            for effect in &effects {
-                self.check_effect(state, effect, &effects)?;
-            }
+        check_consequences(&input, &effects, coverage)?;
+        for effect in &effects {
+            self.check_effect(state, effect)?;
         }
         Ok(effects)
     }
@@ -194,12 +154,7 @@ impl GroupRules {
         input
     }
 
-    fn check_effect(
-        &mut self,
-        state: &State,
-        effect: &Effect,
-        effects: &[Effect],
-    ) -> Result<(), String> {
+    fn check_effect(&mut self, state: &State, effect: &Effect) -> Result<(), String> {
         match effect {
             Effect::Check { job, work, .. } if state.checks_states(*job, *work) => {
                 let mut own = self
@@ -230,17 +185,7 @@ impl GroupRules {
                     self.commits
                         .insert((*job, work.segment), (*node, needs.clone()));
                 }
-                WorkKind::Prove => {
-                    let opening = Work::new(WorkKind::Open, work.segment);
-                    let leases_opening = |effect: &Effect| match effect {
-                        Effect::Assign { job: id, work, .. } => (id, *work) == (job, opening),
-                        _ => false,
-                    };
-                    if effects.iter().any(leases_opening) {
-                        return Err(format!("{opening} is leased although its piece has it"));
-                    }
-                }
-                WorkKind::Open | WorkKind::Joint => {}
+                _ => {}
             },
             Effect::Record(Fact::Retracted { job, work }) if work.kind == WorkKind::Commit => {
                 self.commits.remove(&(*job, work.segment));

@@ -66,7 +66,6 @@ fn cluster(gpu_bytes: &[u64]) -> Cluster {
         );
         state.set_gpu_memory(node, bytes);
     }
-    state.mark_grouped(MODEL);
     state.place_model(MODEL, NODES.into());
     Cluster {
         state,

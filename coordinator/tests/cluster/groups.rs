@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
-use crate::aggregated::{Fixture, prove_locally};
-use crate::joint_trees::{Intercepted, SECURITY};
+use crate::fixture::{Fixture, Intercepted, SECURITY, prove_locally};
 use crate::leadership::state_with_roles;
 use crate::loopback::{Outcome, RunningNode, TIMEOUT, node, prove_on, wait_for_nodes};
 use obelysk_coordinator::consensus::Role;
@@ -18,7 +17,7 @@ use obelysk_node::engine::Piece;
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::machine::MemoryBudget;
 use obelysk_node::{
-    CacheLimits, CheckError, Checker as _, Engine, ModelFolder, NodeBackend, NodeSuite, Pieces,
+    CacheLimits, CheckError, Checker as _, Engine, ModelFolder, NodeBackend, NodeSuite,
     ProverEngine, SuiteEngine, WorkKind, WorkRequest,
 };
 use obelysk_protocol::circuit::Sequence;
@@ -376,7 +375,7 @@ async fn a_new_leader_schedules_groups_although_nobody_submits_the_job_again() {
     handle.shutdown().await;
     let kinds = kinds.lock().unwrap();
     let count = |kind| kinds.iter().filter(|&&other| other == kind).count();
-    assert_eq!([WorkKind::Prove, WorkKind::Open].map(count), [2, 0]);
+    assert_eq!(count(WorkKind::Prove), 2);
 }
 
 /// The results of a job with two groups.
@@ -407,9 +406,8 @@ fn prove_two_groups(fixture: &Fixture) -> Result<TwoPieces, CheckError> {
     let state = [run(WorkKind::Forward, 0, &[], &[])];
     let both = |kind, extra: &[u8]| [run(kind, 0, &[], extra), run(kind, 1, &state, extra)];
     let commits = both(WorkKind::Commit, &[]);
-    let challenge = fixture
-        .checker()
-        .challenge(&spec, &[&commits[0], &commits[1]])?;
+    let checker = fixture.checker();
+    let challenge = checker.job(&spec)?.challenge(&[&commits[0], &commits[1]])?;
     let pieces = both(WorkKind::Prove, &challenge);
     assert_eq!(engine.commit_count(), 3, "only the newest group waits");
     let [state] = state;
@@ -429,20 +427,17 @@ fn assemble_unchecked(fixture: &Fixture, edit: fn(&mut Vec<u8>)) -> Result<Vec<u
         ..
     } = prove_two_groups(fixture)?;
     edit(&mut last);
-    let pieces = Pieces {
-        commits: &[],
-        challenge: &challenge,
-        proves: &[&first, &last],
-        opens: &[&[], &[]],
-    };
-    fixture.checker().finish(&fixture.spec.encode(), pieces)
+    let checker = fixture.checker();
+    checker
+        .job(&fixture.spec.encode())?
+        .assemble(&challenge, &[&first, &last])
 }
 
 #[test]
 fn a_follower_confirms_no_false_piece_and_its_word_covers_no_other() {
     let confirms = |fixture: &Fixture, piece: &Piece<'_>| {
         let follower = fixture.checker();
-        let job = follower.groups(&fixture.spec.encode()).expect("has groups");
+        let job = follower.job(&fixture.spec.encode()).expect("is known");
         job.confirms(piece)
     };
     let job = prove_two_groups(&ENCODER).expect("proves");
@@ -485,16 +480,9 @@ fn a_follower_confirms_no_false_piece_and_its_word_covers_no_other() {
     // A leader that was told of the honest piece still verifies any other.
     let leader = ENCODER.checker();
     let spec = ENCODER.spec.encode();
-    leader.groups(&spec).expect("has groups").trust(&honest);
-    let finish = |first: &[u8]| {
-        let pieces = Pieces {
-            commits: &[],
-            challenge: &job.challenge,
-            proves: &[first, last],
-            opens: &[&[], &[]],
-        };
-        leader.finish(&spec, pieces)
-    };
+    let leader = leader.job(&spec).expect("is known");
+    leader.trust(&honest);
+    let finish = |first: &[u8]| leader.assemble(&job.challenge, &[first, last]);
     assert!(finish(&forged).is_err());
     assert!(finish(first).expect("valid") == ENCODER.local_proof);
 }
@@ -507,7 +495,12 @@ fn a_new_leader_verifies_the_pieces_and_their_security_level() {
         queries: 20,
         ..SECURITY
     });
-    assert!(weak.checker().segments(&weak.spec.encode()).is_err());
+    assert!(
+        weak.checker()
+            .job(&weak.spec.encode())
+            .and_then(|job| job.plan())
+            .is_err()
+    );
     let refusal = assemble_unchecked(&weak, |_| ())
         .expect_err("too weak")
         .to_string();

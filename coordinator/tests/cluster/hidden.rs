@@ -6,7 +6,6 @@
 use std::path::Path;
 use std::sync::{Arc, LazyLock, Mutex};
 
-use crate::joining::coordinator_address;
 use crate::loopback::{Outcome, admissions, config, node, prove_on, wait_for_nodes};
 use obelysk_coordinator::evidence::{Case, Evidence, Exhibits};
 use obelysk_coordinator::{Coordinator, CoordinatorConfig, CoordinatorState, Handle, SuiteChecker};
@@ -14,18 +13,14 @@ use obelysk_model::infer::generate_batch;
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_node::engine::{Engine, WorkKind, WorkRequest};
 use obelysk_node::hidden::{self, GroupPermit, GroupShare, HiddenError, Share};
-use obelysk_node::identity::send_request;
 use obelysk_node::job_bytes::JobSpec;
-use obelysk_node::models::ModelManifest;
-use obelysk_node::transport::{MemorySource, connect, offer};
 use obelysk_node::{ModelFolder, SuiteEngine, local_prover};
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::transcript::Seed;
-use obelysk_protocol::verifier::groups::{Groups, ProofLayout};
+use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_protocol::verifier::text::HiddenParts;
-use obelysk_protocol::wire::{BlobRef, Message, ModelPublish, ModelsAfter};
 use obelysk_shard::kernels::simd::Simd;
 use tempfile::TempDir;
 
@@ -36,7 +31,6 @@ struct Fixture {
     _dir: TempDir,
 }
 
-static SEPARATE: LazyLock<Fixture> = LazyLock::new(|| register(None));
 static GROUPED: LazyLock<Fixture> = LazyLock::new(|| register(Groups::from_sizes([2, 1])));
 
 fn register(groups: Option<Groups>) -> Fixture {
@@ -197,17 +191,8 @@ fn contains_bytes(haystack: &[u8], needle: &[u8]) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: proves without layer groups"]
-async fn nodes_get_their_shares_and_a_coordinator_keeps_no_key() {
-    assert_secrets_are_confined(&SEPARATE).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn nodes_get_their_groups_shares_and_a_coordinator_keeps_no_key() {
-    assert_secrets_are_confined(&GROUPED).await;
-}
-
-async fn assert_secrets_are_confined(fixture: &Fixture) {
+    let fixture = &*GROUPED;
     let registered = &fixture.model.registered;
     let job = job_with_permit(fixture);
     let state = tempfile::tempdir().expect("folder");
@@ -233,14 +218,10 @@ async fn assert_secrets_are_confined(fixture: &Fixture) {
         "the proof differs from the single-process proof: {events:?}"
     );
     handle.shutdown().await;
-    // Each node must receive only its share: the job with the keys of that segment or group.
+    // Each node must receive only its share: the job with the keys of that group.
     for request in [liar.requests(), honest.requests()].concat() {
-        let share = if registered.is_grouped() {
-            let segments = registered.groups().ranges()[request.segment as usize].clone();
-            GroupShare::for_group(&job, segments).map(|share| share.encode())
-        } else {
-            Share::for_segment(&job, request.segment).map(|share| share.encode())
-        };
+        let segments = registered.groups().ranges()[request.segment as usize].clone();
+        let share = GroupShare::for_group(&job, segments).map(|share| share.encode());
         assert!(share == Some(request.spec), "{}", request.segment);
     }
 
@@ -297,69 +278,52 @@ async fn assert_secrets_are_confined(fixture: &Fixture) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_permit_without_grants_is_refused_where_nodes_have_no_secret() {
-    let fixture = &*SEPARATE;
-    let mut job = job_with_permit(fixture);
+async fn without_layer_groups_a_node_needs_a_permit_with_grants_and_no_secret() {
+    let fixture = &register(None);
+    let job = job_with_permit(fixture);
     let handle = start(fixture, CoordinatorState::in_memory()).await;
+    let engine = RecordingEngine::new(fixture, None);
     // Grants are the encrypted keys, one per segment, that let nodes prove without the model's
     // secret.
-    job.permit
+    let mut ungranted = job.clone();
+    ungranted
+        .permit
         .iter_mut()
         .for_each(|permit| permit.grants.clear());
-    handle
-        .submit(job.encode(), job.model)
-        .await
-        .expect("nodes may have copies with the secret")
-        .cancel()
-        .await;
-    let admin = handle
-        .admissions()
-        .new_admin(handle.addresses().to_vec())
-        .expect("created");
-    let (_endpoint, connection) = connect(
-        &coordinator_address(&handle),
-        Some(&admin.client_identity()),
-    )
-    .await
-    .expect("connects");
-    send_request(
-        &connection,
-        &Message::ModelsAfter(ModelsAfter { model: [0; 32] }),
-    )
-    .await
-    .expect("answers");
-    let (manifest, files) = ModelManifest::from_folder(&fixture.model).expect("listed");
-    assert!(
-        manifest
-            .files
-            .iter()
-            .all(|file| file.name != hidden::SECRET_FILE)
-    );
-    for file in &files {
-        offer(&connection, 0, file).await.expect("accepted");
-    }
-    let manifest_source = MemorySource {
-        blob: BlobRef::of(&manifest.encode()),
-        bytes: Arc::new(manifest.encode()),
+    let unpermitted = JobSpec {
+        permit: None,
+        ..job.clone()
     };
-    offer(&connection, 0, &manifest_source)
-        .await
-        .expect("accepted");
-    send_request(
-        &connection,
-        &Message::ModelPublish(ModelPublish {
-            model: job.model,
-            manifest: manifest_source.blob,
-        }),
-    )
-    .await
-    .expect("published");
-    let refused = handle
-        .submit(job.encode(), job.model)
-        .await
-        .expect_err("refused")
-        .to_string();
-    assert!(refused.contains("upgrade the client"), "{refused}");
+    for (spec, reason) in [
+        (ungranted, "not valid for this model"),
+        (unpermitted, "needs a permit"),
+    ] {
+        let refusal = handle
+            .submit(spec.encode(), spec.model)
+            .await
+            .expect_err("refused");
+        assert!(refusal.to_string().contains(reason), "{refusal}");
+        // A client that can have layers computed freely could solve for their weights.
+        let request = WorkRequest {
+            job: [0; 32],
+            model: spec.model,
+            kind: WorkKind::Prove,
+            segment: 0,
+            spec: spec.encode(),
+            extra: Vec::new(),
+        };
+        let refusal = engine.run(&request, &[], &|_| ()).expect_err("refused");
+        assert!(refusal.to_string().contains("not permitted"), "{refusal}");
+    }
+    let _node = node(&handle, "only", engine);
+    let (result, events) = prove_on(&handle, job.encode(), job.model).await;
+    let mode = fixture.model.registered.default_mode();
+    let prover = local_prover::load(&fixture.model, Vec::new()).expect("loads");
+    let (local_proof, _) = prover.prove_job(&job, mode, &|_, _, _| ()).expect("proved");
+    assert!(
+        result.expect("proved").proof == local_proof.write(),
+        "{events:?}"
+    );
     handle.shutdown().await;
 }
 
@@ -367,17 +331,8 @@ async fn a_permit_without_grants_is_refused_where_nodes_have_no_secret() {
 /// same log, but uses a node that has not recorded any seed, so the coordinator itself must refuse
 /// to draw a second one.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: proves without layer groups"]
-async fn a_restarted_coordinator_refuses_a_second_proof_seed_for_a_permit() {
-    assert_second_seed_is_refused(&SEPARATE).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_second_seed_for_layer_groups_needs_a_new_permit() {
-    assert_second_seed_is_refused(&GROUPED).await;
-}
-
-async fn assert_second_seed_is_refused(fixture: &Fixture) {
+    let fixture = &*GROUPED;
     let job = job_with_permit(fixture);
     let state = tempfile::tempdir().expect("folder");
     let state_copy = tempfile::tempdir().expect("folder");
@@ -441,7 +396,7 @@ fn a_node_opens_only_a_whole_groups_share_of_one_permit_for_one_seed() {
         path, registered, ..
     } = &GROUPED.model;
     let [job, other_job] = [(); 2].map(|()| job_with_permit(&GROUPED));
-    let layout = ProofLayout::new(registered, &job.input());
+    let layout = registered.layout(job.input().tokens());
     let share = |job, segments| GroupShare::for_group(job, segments).expect("granted");
     let open = |share: &GroupShare, group: usize| {
         GroupPermit::new(path, registered, share, &layout.groups()[group])

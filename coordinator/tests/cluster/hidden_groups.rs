@@ -12,12 +12,11 @@ use obelysk_protocol::field::{ONE, signed};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{LazyStatement, read_proof};
-use obelysk_protocol::verifier::groups::{
-    AssembleError, GroupProof, Groups, ProofLayout, assemble, assemble_bytes,
-};
+use obelysk_protocol::verifier::aggregate::LazyStatement;
+use obelysk_protocol::verifier::groups::{AssembleError, GroupProof, Groups, join_pieces};
 use obelysk_protocol::verifier::link::{self, Link, LinkProof};
 use obelysk_protocol::verifier::mode::MODE_AGGREGATED;
+use obelysk_protocol::verifier::parsed::{assemble, read_proof};
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::text::{self, HiddenParts, TextOpening};
@@ -143,7 +142,7 @@ fn prove_pieces(
     let prover = OWNER.prover();
     let maskings =
         keys.map(|shared| prover.masking(&ProofKeys::from_permit(&OWNER.secret, shared)));
-    let layout = ProofLayout::new(registered, &INPUT);
+    let layout = registered.layout(INPUT.tokens());
     let groups =
         [0, 1].map(|i| GroupProver::<Blake2s, _>::masked(&maskings[i], &layout.groups()[i]));
     let mut state = HiddenState::new(Vec::new());
@@ -174,7 +173,7 @@ fn prove_pieces(
 }
 
 fn join(header: &Header, pieces: &[GroupProof]) -> Result<Vec<u8>, AssembleError> {
-    assemble_bytes(
+    join_pieces(
         &OWNER.registered,
         header.clone(),
         &[&pieces[0].write(), &pieces[1].write()],

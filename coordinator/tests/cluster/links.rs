@@ -3,9 +3,8 @@
 
 use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 
-use crate::aggregated::Fixture;
+use crate::fixture::{Fixture, Intercepted, SECURITY};
 use crate::groups::{assert_only_quarantined, fixture, join_in_order};
-use crate::joint_trees::{Intercepted, SECURITY};
 use crate::loopback::{Outcome, TIMEOUT};
 use obelysk_coordinator::{CoordinatorError, Handle, JobResult, Progress};
 use obelysk_model::IntegerModel;
@@ -300,7 +299,10 @@ async fn a_false_checkpoint_fails_its_job_and_no_node_is_blamed() {
 fn a_link_that_does_not_fit_its_model_is_refused_before_any_work() {
     let [first, second] = &*STEPS;
     let refusal = |job: GroupJobSpec| {
-        let outcome = FIXTURE.checker().segments(&job.restoring().encode());
+        let outcome = FIXTURE
+            .checker()
+            .job(&job.restoring().encode())
+            .and_then(|job| job.plan());
         outcome.unwrap_err().to_string()
     };
     let (ids, roots) = (first.checkpoint.ids(), first.checkpoint.state_roots());

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use crate::toy::{MODEL, Toy, UNGROUPED_MODEL, expected_proof, spec, toy};
-use obelysk_coordinator::netem::{Faults, UdpRelay};
+use crate::toy::{MODEL, Toy, expected_proof, spec, toy};
 use obelysk_coordinator::{
     Admissions, Coordinator, CoordinatorConfig, CoordinatorError, Handle, JobResult, Progress,
     submit_remote,
 };
+use obelysk_netem::{Faults, UdpRelay};
 use obelysk_node::engine::{Engine, EngineError, WorkKind, WorkOutput, WorkRequest};
 use obelysk_node::error::{NodeError, TransportError};
 use obelysk_node::transport::quinn::Connection;
@@ -24,9 +24,6 @@ use tokio::task::JoinHandle;
 /// Longer than any of these jobs takes on a loaded machine. A test that reaches this timeout has
 /// hung.
 pub const TIMEOUT: Duration = Duration::from_secs(180);
-
-/// The kinds of item that nodes run for a layer group.
-pub const GROUP_KINDS: [WorkKind; 3] = [WorkKind::Forward, WorkKind::Commit, WorkKind::Prove];
 
 pub fn config() -> CoordinatorConfig {
     CoordinatorConfig {
@@ -128,7 +125,7 @@ pub type Outcome = Result<WorkOutput, EngineError>;
 
 impl<F: Fn(&WorkRequest, Outcome) -> Outcome + Send + Sync + 'static> Engine for FaultyEngine<F> {
     fn models(&self) -> Vec<[u8; 32]> {
-        vec![MODEL, UNGROUPED_MODEL]
+        vec![MODEL]
     }
 
     fn run(&self, request: &WorkRequest, inputs: &[Vec<u8>], progress: &dyn Fn(u32)) -> Outcome {
@@ -177,10 +174,7 @@ async fn any_number_of_nodes_gives_the_same_bytes() {
             .iter()
             .map(|phase| phase.name.as_str())
             .collect();
-        assert_eq!(
-            names,
-            ["forward", "commit", "prove", "open", "finish", "total"]
-        );
+        assert_eq!(names, ["forward", "commit", "prove", "finish", "total"]);
         assert_eq!(
             events
                 .iter()
@@ -224,7 +218,7 @@ async fn multi_chunk_blobs_are_transferred() {
 /// SIGKILL.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_killed_mid_job_costs_only_its_work() {
-    for kind in GROUP_KINDS {
+    for kind in WorkKind::OF_GROUP {
         let handle = start(toy(), None).await;
         let reached = Arc::new(AtomicBool::new(false));
         let reached_flag = reached.clone();
@@ -261,7 +255,7 @@ async fn a_node_killed_mid_job_costs_only_its_work() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_liar_is_quarantined_by_name_whatever_it_lies_about() {
-    for kind in GROUP_KINDS {
+    for kind in WorkKind::OF_GROUP {
         for referee in [None, Some(toy() as Arc<dyn Engine>)] {
             let handle = start(toy(), referee.clone()).await;
             let liar = node(&handle, "liar", corrupting_engine(kind));
@@ -503,7 +497,7 @@ async fn a_wrong_key_or_version_ends_the_node_with_the_reason() {
     );
 
     let address: CoordinatorAddress = handle.address().parse().expect("valid address");
-    let skewed = connect_alpn(&address, None, &[b"obelysk/999"])
+    let skewed = connect_alpn(&address, None, &[b"obelysk/1"])
         .await
         .expect_err("no common version");
     assert!(
@@ -538,23 +532,23 @@ async fn rejection_reason(handle: &Handle, bytes: &[u8]) -> String {
 async fn broken_frames_end_their_connection_and_nothing_else() {
     let handle = start(toy(), None).await;
     let header = |message, length| FrameHeader { message, length }.encode().to_vec();
-    let mut newer_version_frame = header(MessageId::Hello, 0);
+    let mut older_version_frame = header(MessageId::NodeHello, 0);
     // In a frame's header, the wire version begins at byte 4 and the payload's length at byte 8.
-    newer_version_frame[4] = 2;
-    let mut oversize = header(MessageId::Hello, 0);
+    older_version_frame[4] = 1;
+    let mut oversize = header(MessageId::NodeHello, 0);
     oversize[8..12].copy_from_slice(&(MAX_CONTROL_BYTES + 1).to_le_bytes());
-    let garbage = [header(MessageId::Hello, 64), vec![0xff; 64]].concat();
+    let garbage = [header(MessageId::NodeHello, 64), vec![0xff; 64]].concat();
     let ack_before_hello = Message::ResultAck(ResultAck { epoch: 1 })
         .encode()
         .expect("encodes");
     let cases = [
         (b"GET / HTTP/1.1\r\n\r\n".to_vec(), "does not speak obelysk"),
-        (newer_version_frame, "wire version 2"),
+        (older_version_frame, "wire version 1"),
         (oversize, "at most 1048576 are allowed"),
         (garbage, "malformed"),
-        (header(MessageId::Hello, 64), "inside a payload"),
+        (header(MessageId::NodeHello, 64), "inside a payload"),
         (
-            header(MessageId::Hello, 64)[..9].to_vec(),
+            header(MessageId::NodeHello, 64)[..9].to_vec(),
             "cut off after 9",
         ),
         (header(MessageId::Chunk, 0), "raw chunk"),

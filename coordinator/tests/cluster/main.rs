@@ -1,7 +1,8 @@
 //! Tests the cluster as a whole, mostly with a toy engine instead of the prover: in virtual time
 //! against the scheduler, and over real sockets.
 
-mod aggregated;
+mod downloads;
+mod fixture;
 mod fleet;
 mod group_rules;
 mod group_scheduling;
@@ -9,7 +10,6 @@ mod groups;
 mod hidden;
 mod hidden_groups;
 mod joining;
-mod joint_trees;
 mod leadership;
 mod links;
 mod loopback;
@@ -21,7 +21,6 @@ mod process;
 mod proof_forwarding;
 mod restarts;
 mod retests;
-mod segments;
 mod simulator;
 mod simulator_faults;
 mod simulator_fleet;
@@ -29,6 +28,7 @@ mod simulator_weights;
 mod toy;
 mod toy_groups;
 mod transfer;
+mod ungrouped;
 
 /// The same allocator as in the binary, because the simulations allocate heavily.
 #[global_allocator]

@@ -18,7 +18,7 @@ use obelysk_node::transport::{
 };
 use obelysk_node::{ExitReason, IdentityStore, Node, NodeSettings};
 use obelysk_protocol::wire::{
-    AdminsRevoke, ClientRevoke, ClientsAfter, Hello, Message, NodeDrain, NodeEvict, NodeState,
+    AdminsRevoke, ClientRevoke, ClientsAfter, Message, NodeDrain, NodeEvict, NodeHello, NodeState,
     NodesAfter, Refused, Renew, TokenNew, TokenRevoke,
 };
 
@@ -74,14 +74,17 @@ async fn open_session_with_leases(
             .open_bi()
             .await
             .map_err(|error| connection_error(&error))?;
-        let hello = Hello {
+        let hello = NodeHello {
             name: "raw".to_owned(),
             identity: [instance; 32],
             cores: 1,
+            memory_bytes: 0,
+            free_bytes: 0,
+            release: env!("CARGO_PKG_VERSION").to_owned(),
             models: vec![MODEL],
             held,
         };
-        write_message(&mut send, &Message::Hello(hello)).await?;
+        write_message(&mut send, &Message::NodeHello(hello)).await?;
         let answer = read_message(&mut recv)
             .await?
             .ok_or(TransportError::Truncated("before a welcome"))?;
@@ -130,14 +133,17 @@ async fn only_members_work_and_only_administrators_send_commands() {
     let (_endpoint, anonymous_connection) = connect(&coordinator_address(&handle), None)
         .await
         .expect("connects");
-    let hello_message = Hello {
+    let hello_message = NodeHello {
         name: "raw".to_owned(),
         identity: [1; 32],
         cores: 1,
+        memory_bytes: 0,
+        free_bytes: 0,
+        release: env!("CARGO_PKG_VERSION").to_owned(),
         models: vec![MODEL],
         held: vec![],
     };
-    let error = send_request(&anonymous_connection, &Message::Hello(hello_message))
+    let error = send_request(&anonymous_connection, &Message::NodeHello(hello_message))
         .await
         .expect_err("no certificate")
         .to_string();

@@ -7,22 +7,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::loopback::{
-    FaultyEngine, GROUP_KINDS, Outcome, TIMEOUT, admissions, config, new_membership, prove,
-    wait_for_nodes,
+    FaultyEngine, Outcome, TIMEOUT, admissions, config, new_membership, prove, wait_for_nodes,
 };
 use crate::toy::{MODEL, Toy, compute, spec, toy};
 use obelysk_coordinator::server::{DONE, Entry, replay};
 use obelysk_coordinator::{
     Admissions, Coordinator, CoordinatorConfig, Handle, JobResult, Progress,
 };
-use obelysk_node::engine::{Checker as _, Engine, WorkKind, WorkRequest};
+use obelysk_node::engine::{Engine, WorkKind, WorkRequest};
 use obelysk_node::error::TransportError;
 use obelysk_node::identity::send_request;
 use obelysk_node::transport::connect;
 use obelysk_node::{CoordinatorAddress, Node, NodeSettings};
 use obelysk_protocol::wire::{
-    BlobRef, ItemPhase, JobCancel, JobItemsGet, JobLogAfter, JobState, JobsAfter, Message,
-    StatusGet, WorkersAfter,
+    BlobRef, ItemPhase, JobItemsGet, JobLogAfter, JobState, JobsAfter, Message, StatusGet,
+    WorkersAfter,
 };
 
 const SEGMENTS: u32 = 8;
@@ -112,8 +111,6 @@ fn expected_result_digests(spec: &[u8]) -> Vec<(String, String)> {
             &challenge_bytes,
         );
         digests.push((format!("prove/{segment}"), digest(&proof)));
-        // The open item is accepted with the piece, and has no result.
-        digests.push((format!("open/{segment}"), String::new()));
     }
     digests.sort();
     digests
@@ -189,7 +186,7 @@ fn assert_log_matches_result(
 #[tokio::test(flavor = "multi_thread")]
 async fn replaying_a_job_log_gives_the_final_state_despite_lies_and_crashes() {
     let folder = tempfile::tempdir().expect("folder");
-    for kind in GROUP_KINDS {
+    for kind in WorkKind::OF_GROUP {
         let handle = start(folder.path(), admissions()).await;
         let liar = Arc::new(FaultyEngine(
             move |request: &WorkRequest, outcome: Outcome| {
@@ -294,7 +291,7 @@ async fn only_administrators_can_query_jobs_nodes_and_work_items() {
     let leased_item = loop {
         assert!(started.elapsed() < TIMEOUT);
         let all_items = items().await;
-        assert_eq!(all_items.len(), 4 * SEGMENTS as usize);
+        assert_eq!(all_items.len(), 3 * SEGMENTS as usize);
         let items_in = |kind: WorkKind, phase: ItemPhase| {
             all_items
                 .iter()
@@ -371,17 +368,6 @@ async fn only_administrators_can_query_jobs_nodes_and_work_items() {
             && job_log.events[0].number == 2
             && job_log.events.last().is_some_and(|e| e.event == DONE),
         "{job_log:?}"
-    );
-    let refused = obelysk_node::identity::send_request(
-        &connection,
-        &Message::JobCancel(JobCancel { job: id }),
-    )
-    .await;
-    assert!(
-        refused
-            .as_ref()
-            .is_err_and(|e| e.to_string().contains("no job")),
-        "{refused:?}"
     );
     // A peer without an administrator's certificate is refused.
     let address: CoordinatorAddress = handle.address().parse().expect("valid address");

@@ -8,8 +8,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::loopback::{FaultyEngine, GROUP_KINDS, Outcome, TIMEOUT, config, start, wait_for_nodes};
-use crate::toy::{MODEL, UNGROUPED_MODEL, expected_proof, spec, toy, ungrouped_spec};
+use crate::loopback::{FaultyEngine, Outcome, TIMEOUT, config, start, wait_for_nodes};
+use crate::toy::{MODEL, expected_proof, spec, toy};
 use obelysk_coordinator::blobs::StoreSettings;
 use obelysk_coordinator::consensus::Solo;
 use obelysk_coordinator::core::Work;
@@ -219,17 +219,7 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sigkill_of_the_coordinator_in_any_phase_loses_no_accepted_work() {
-    kill_in_each_phase(MODEL, spec(5, 300), &GROUP_KINDS).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: proves without layer groups"]
-async fn sigkill_of_the_coordinator_loses_no_accepted_work_without_layer_groups() {
-    // Unlike `WorkKind::ALL`, `EVERY` includes the aggregated steps of mode 2.
-    kill_in_each_phase(UNGROUPED_MODEL, ungrouped_spec(5, 300, 4), &WorkKind::EVERY).await;
-}
-
-async fn kill_in_each_phase(model: [u8; 32], spec: Vec<u8>, kinds: &[WorkKind]) {
+    let spec = spec(5, 300);
     let mut coordinator = CoordinatorProcess::new();
     let address = coordinator.address();
     let runs = StartedItems::default();
@@ -246,11 +236,11 @@ async fn kill_in_each_phase(model: [u8; 32], spec: Vec<u8>, kinds: &[WorkKind]) 
                 *reconnects.lock().expect("the lock is not poisoned") +=
                     u32::from(event.text.contains("calling again"));
             };
-            submit_remote(&address, "laptop", &spec, model, count_reconnects).await
+            submit_remote(&address, "laptop", &spec, MODEL, count_reconnects).await
         }
     });
     let mut checkpoints = Vec::new();
-    for &kind in kinds {
+    for kind in WorkKind::OF_GROUP {
         // Wait until the second item of this kind has started, so that one item may be accepted
         // while another is not.
         let second_item_started = || {
@@ -334,7 +324,7 @@ async fn a_coordinator_with_blobs_in_a_bucket_resumes_after_sigkill() {
         async move { submit_remote(&address, "laptop", &spec, MODEL, |_| ()).await }
     });
     let mut checkpoints = Vec::new();
-    for kind in GROUP_KINDS {
+    for kind in WorkKind::OF_GROUP {
         let second_item_started = || {
             runs.lock()
                 .expect("the lock is not poisoned")
@@ -602,7 +592,7 @@ async fn results_missing_or_corrupted_on_disk_are_recomputed() {
         "{rerun:?}"
     );
     // Items that depend on the lost commit must be redone. All other items stay accepted.
-    let depends_on_commit = |work: &Work| matches!(work.kind, WorkKind::Prove | WorkKind::Open);
+    let depends_on_commit = |work: &Work| work.kind == WorkKind::Prove;
     assert!(
         rerun
             .iter()

@@ -23,8 +23,8 @@ use crate::leadership::state_with_roles;
 use crate::loopback::{Outcome, TIMEOUT, admissions, config, node, prove, wait_for_nodes};
 use crate::toy::{MODEL, expected_proof, spec, toy};
 
-/// The items of a trial: four for each of three segments.
-const TRIAL_ITEMS: usize = 12;
+/// The items of a trial: three for each of three groups.
+const TRIAL_ITEMS: usize = 9;
 const GPU: Option<GpuReport> = Some(GpuReport::new(Some(156_000), false));
 
 /// The behaviour of a node, which changes while it runs, and what it has done.

@@ -1,8 +1,6 @@
 //! Simulates thousands of cluster runs against the pure scheduler in virtual time, with kills,
 //! stalls, lies, failures, duplicates and late results. Some runs have a referee (the coordinator's
-//! own prover, which settles disputes). Three in four have layer groups, with the invariants of
-//! `group_rules`. Most others have aggregated steps (the rounds of mode 2's single opening, which all
-//! nodes compute together).
+//! own prover, which settles disputes). All runs have the invariants of `group_rules`.
 //!
 //! Invariants of every run: the job ends, either with the same bytes as a fault-free run or with a
 //! clear error; no item is accepted twice unless it was retracted in between; honest nodes are not
@@ -13,15 +11,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::group_rules::{Cheater, Coverage, Format, GroupRules};
-use crate::toy::{
-    CompletedStep, MODEL, Toy, expected_proof, forge_plausible_result, join_results, spec,
-    ungrouped_spec,
-};
+use crate::group_rules::{Cheater, Coverage, GroupRules};
+use crate::toy::{MODEL, Toy, expected_proof, join_results, spec};
 use obelysk_coordinator::core::{
     Effect, Input, JobEvent, JobId, Needs, NodeId, Policy, State, Work,
 };
-use obelysk_node::engine::{Checker, EngineError, WorkKind};
+use obelysk_node::engine::{EngineError, WorkKind};
 use obelysk_protocol::wire::BlobRef;
 use obelysk_test_support::SplitMix64;
 use obelysk_test_support::quick_or_long;
@@ -73,7 +68,6 @@ impl Machine {
 struct Simulation {
     random: SplitMix64,
     state: State,
-    format: Format,
     rules: GroupRules,
     coverage: Coverage,
     now: u64,
@@ -85,10 +79,6 @@ struct Simulation {
     accepted: BTreeSet<Work>,
     quarantined: BTreeSet<NodeId>,
     faults_left: u64,
-    /// The current aggregated step.
-    aggregated_step: Option<u32>,
-    /// The aggregated step in which the node that runs segment 0 is killed.
-    kill_at_step: Option<u32>,
     /// Event trace. It is recorded only when needed, because tracing every run is slow.
     log: Option<Vec<String>>,
     /// The job's proof or failure, once it has ended.
@@ -98,16 +88,14 @@ struct Simulation {
 }
 
 impl Simulation {
-    fn new(seed: u64, format: Format, traced: bool) -> Self {
+    fn new(seed: u64, traced: bool) -> Self {
         let mut random = SplitMix64::new(seed);
         let mut machines = BTreeMap::new();
         let nodes = 1 + random.below(5);
         let liars = random.below(nodes);
         for n in 0..nodes {
             let is_liar = n != 0 && n <= liars;
-            let cheater = is_liar
-                .then(|| Cheater::choose(format, &mut random))
-                .flatten();
+            let cheater = is_liar.then(|| Cheater::choose(&mut random)).flatten();
             let lie_percent = match cheater {
                 _ if !is_liar => 0,
                 // A cheat shows only in the assembled proof, so its node must rarely be caught before.
@@ -140,16 +128,10 @@ impl Simulation {
         } else {
             random.below(10)
         };
-        let mut state = State::new(POLICY);
-        let mut rules = GroupRules::default();
-        if format == Format::Groups {
-            rules.mark(&mut state);
-        }
         Self {
             random,
-            state,
-            format,
-            rules,
+            state: State::new(POLICY),
+            rules: GroupRules::default(),
             coverage: Coverage::default(),
             now: 0,
             sequence: 0,
@@ -159,8 +141,6 @@ impl Simulation {
             accepted: BTreeSet::new(),
             quarantined: BTreeSet::new(),
             faults_left,
-            aggregated_step: None,
-            kill_at_step: None,
             log: traced.then(Vec::new),
             outcome: None,
             audit_error: None,
@@ -320,34 +300,16 @@ impl Simulation {
             Effect::Finish {
                 job,
                 spec,
-                commits,
                 challenge,
-                proves,
-                opens,
-                joint,
+                pieces,
             } => {
-                let load_all = |list: Vec<BlobRef>| {
-                    list.iter().map(|b| self.load_blob(*b)).collect::<Vec<_>>()
-                };
-                let joint = joint.map(|(step, parts)| CompletedStep {
-                    blob: step,
-                    bytes: self.load_blob(step),
-                    parts: load_all(parts),
-                });
-                let lists = [commits, proves, opens].map(load_all);
+                let pieces: Vec<_> = pieces.iter().map(|b| self.load_blob(*b)).collect();
                 let challenge = self.load_blob(challenge);
                 let spec = self.load_blob(spec);
-                let input = join_results(job, &spec, &lists, &challenge, joint, |bytes| {
+                let input = join_results(job, &spec, &pieces, &challenge, |bytes| {
                     self.put_blob(bytes)
                 });
                 self.schedule_input(5, input);
-            }
-            Effect::Notify {
-                event: JobEvent::Joining { number },
-                ..
-            } => {
-                self.accepted.retain(|work| work.kind != WorkKind::Joint);
-                self.aggregated_step = Some(number);
             }
             Effect::Quarantine { node, .. } => {
                 self.quarantined.insert(node);
@@ -398,14 +360,6 @@ impl Simulation {
             return;
         }
         let duration = 10 + self.random.below(200);
-        let is_first_aggregated_item = Work::new(WorkKind::Joint, 0) == work;
-        if is_first_aggregated_item
-            && self.kill_at_step.is_some()
-            && self.aggregated_step == self.kill_at_step
-        {
-            self.kill_at_step = None;
-            return self.die(node, duration);
-        }
         if !machine.immortal && self.faults_left > 0 && self.random.percent(15) {
             self.faults_left -= 1;
             match self.random.below(5) {
@@ -492,10 +446,12 @@ impl Simulation {
             .cheater
             .as_mut()
             .and_then(|cheater| cheater.cheat_in(work));
-        let honest_result = TOY.compute_with(cheat, &spec, work, &inputs, &extra);
+        let honest_result =
+            TOY.group_job(&spec)
+                .compute(work.kind, work.segment, &inputs, &extra, cheat);
         let is_lying = self.random.percent(self.machines[&node].lie_percent);
         let result = if is_lying {
-            self.forge_result(work, honest_result, &inputs, &extra)
+            self.forge_result(work, honest_result, &inputs)
         } else {
             honest_result
         };
@@ -520,29 +476,14 @@ impl Simulation {
         self.schedule_input(delay, input);
     }
 
-    /// Returns a false result: a plausible forgery, a corrupted blob or an unfounded complaint.
+    /// Returns a false result: a corrupted blob or an unfounded complaint.
     fn forge_result(
         &mut self,
         work: Work,
         honest_result: Result<Vec<u8>, EngineError>,
         inputs: &[&[u8]],
-        extra: &[u8],
     ) -> Result<Vec<u8>, EngineError> {
-        // A group's piece is verified whole, so no part of it can be false unnoticed.
-        let plausible = forge_plausible_result(work.kind, work.segment, inputs, extra)
-            .filter(|_| self.format == Format::Segments);
-        let undetectable = plausible.clone().filter(|lie| {
-            honest_result
-                .as_ref()
-                .is_ok_and(|honest| honest.len() == lie.len())
-        });
-        let mut blob = honest_result
-            .ok()
-            .or(plausible)
-            .unwrap_or_else(|| vec![0; 64]);
-        if let Some(lie) = undetectable.filter(|_| self.random.percent(50)) {
-            return Ok(lie);
-        }
+        let mut blob = honest_result.unwrap_or_else(|_| vec![0; 64]);
         match (work.kind, self.random.below(4)) {
             // A wrong root with a correct boundary digest. Only the proof step exposes it.
             (WorkKind::Commit, 0) => blob[0] ^= 1,
@@ -578,11 +519,10 @@ struct Run {
     coverage: Coverage,
 }
 
-/// Simulates a job. Only separate segments have the `steps` aggregated steps. A failed run is
-/// repeated with tracing.
-fn simulate_with_diagnostics(seed: u64, format: Format, steps: u8) -> Result<Run, String> {
+/// Simulates a job. A failed run is repeated with tracing.
+fn simulate_with_diagnostics(seed: u64) -> Result<Run, String> {
     let attempt = |traced| {
-        std::panic::catch_unwind(|| simulate(seed, format, steps, traced))
+        std::panic::catch_unwind(|| simulate(seed, traced))
             .unwrap_or_else(|_| Err("panicked".to_owned()))
     };
     attempt(false).or_else(|untraced_error| {
@@ -592,14 +532,11 @@ fn simulate_with_diagnostics(seed: u64, format: Format, steps: u8) -> Result<Run
     })
 }
 
-fn simulate(seed: u64, format: Format, steps: u8, traced: bool) -> Result<Run, String> {
+fn simulate(seed: u64, traced: bool) -> Result<Run, String> {
     let mut shape_random = SplitMix64::new(!seed);
     let segments = 1 + shape_random.below(6) as u32;
-    let spec = match format {
-        Format::Groups => spec(segments, seed),
-        Format::Segments => ungrouped_spec(segments, seed, steps),
-    };
-    let mut simulation = Simulation::new(seed, format, traced);
+    let spec = spec(segments, seed);
+    let mut simulation = Simulation::new(seed, traced);
     let fault_free = simulation.faults_left == 0;
     let initial_machines = simulation.machines.clone();
     simulation.run_job(&spec, segments);
@@ -653,21 +590,6 @@ fn simulate(seed: u64, format: Format, steps: u8, traced: bool) -> Result<Run, S
     }
 }
 
-/// Regression seeds for scheduler bugs: a dispute outlived its inputs (36), a challenge was drawn
-/// from stale commits (2956), three false complaints failed a job that another node could have
-/// finished (3208), and a late result counted as a second opinion (50621). They were found
-/// with separate segments, and repeat those runs.
-const REGRESSION_SEEDS: [u64; 4] = [36, 2956, 3208, 50_621];
-
-#[test]
-fn regression_seeds_pass() {
-    for seed in REGRESSION_SEEDS {
-        if let Err(error) = simulate_with_diagnostics(seed, Format::Segments, 0) {
-            panic!("run {seed}: {error}");
-        }
-    }
-}
-
 #[test]
 fn every_run_ends_with_the_same_proof_or_a_clear_error() {
     let env_number = |name: &str| {
@@ -684,16 +606,9 @@ fn every_run_ends_with_the_same_proof_or_a_clear_error() {
     let mut guaranteed = 0;
     let mut coverage = Coverage::default();
     for seed in seeds {
-        // A third of the runs with segments have no aggregated steps, as in forked mode (mode 1).
-        let steps = if seed.is_multiple_of(3) {
-            0
-        } else {
-            1 + (seed % 5) as u8
-        };
-        let run =
-            simulate_with_diagnostics(seed, Format::of_seed(seed), steps).unwrap_or_else(|error| {
-                panic!("{error}\nrun {seed} failed; OBELYSK_SIM_SEED={seed} replays it")
-            });
+        let run = simulate_with_diagnostics(seed).unwrap_or_else(|error| {
+            panic!("{error}\nrun {seed} failed; OBELYSK_SIM_SEED={seed} replays it")
+        });
         proved += u64::from(run.is_proved);
         guaranteed += u64::from(run.was_guaranteed);
         coverage += run.coverage;
@@ -707,59 +622,5 @@ fn every_run_ends_with_the_same_proof_or_a_clear_error() {
     assert!(
         total < 100 || proved * 10 >= total * 8,
         "only {proved} of {total} runs ended with a proof"
-    );
-}
-
-#[test]
-fn losing_a_node_in_any_aggregated_step_does_not_change_the_proof() {
-    const STEPS: u8 = 8;
-    let seeds: u32 = quick_or_long(4, 40);
-    let mut runs_with_death = 0;
-    for (seed, step) in
-        (0..u64::from(seeds)).flat_map(|seed| (0..u32::from(STEPS)).map(move |step| (seed, step)))
-    {
-        let segments = 1 + (seed % 5) as u32;
-        let spec = ungrouped_spec(1 + (seed % 5) as u32, seed, STEPS);
-        let mut simulation = Simulation::new(seed, Format::Segments, true);
-        simulation.faults_left = 0;
-        simulation.machines = (1..=3)
-            .map(|n| {
-                (
-                    NodeId(n),
-                    Machine {
-                        is_up: true,
-                        lie_percent: 0,
-                        cheater: None,
-                        immortal: false,
-                    },
-                )
-            })
-            .collect();
-        simulation.kill_at_step = Some(step);
-        simulation.run_job(&spec, segments);
-        runs_with_death += u32::from(simulation.kill_at_step.is_none());
-        assert_eq!(
-            simulation.outcome,
-            Some(Ok(expected_proof(&spec, BOUNDARY_BYTES))),
-            "run {seed}, step {step}\n{}",
-            simulation.trace_tail()
-        );
-        let redo_count = simulation
-            .log
-            .iter()
-            .flatten()
-            .filter(|line| line.contains("Redo"))
-            .count();
-        assert_eq!(
-            redo_count,
-            0,
-            "only the joint step may be repeated: run {seed}, step {step}\n{}",
-            simulation.trace_tail()
-        );
-    }
-    assert_eq!(
-        runs_with_death,
-        seeds * u32::from(STEPS),
-        "every run must lose a node"
     );
 }

@@ -2,7 +2,6 @@
 //! crashes nodes, an unexpectedly slow machine, a machine that fakes progress, and jumps of the
 //! coordinator's clock.
 
-use crate::group_rules::Format;
 use crate::simulator_fleet::{FleetSimulation, Machine, job, machine};
 use obelysk_coordinator::core::{MAX_NODE_DEATHS, Work};
 use obelysk_node::engine::WorkKind;
@@ -21,13 +20,7 @@ fn baseline_ms(seed: u64) -> u64 {
 fn an_item_that_takes_nodes_down_fails_its_job_with_their_names_and_the_fleet_survives() {
     for seed in 0..20 {
         let mut simulation = FleetSimulation::new(seed, &[machine(100); 6]);
-        // A group's open item is never leased.
-        let kinds = if simulation.format == Format::Groups {
-            3
-        } else {
-            4
-        };
-        let lethal_item = Work::new(WorkKind::ALL[seed as usize % kinds], seed as u32 % 5);
+        let lethal_item = Work::new(WorkKind::OF_GROUP[seed as usize % 3], seed as u32 % 5);
         simulation.lethal_item = Some((job(1), lethal_item));
         simulation.submit(job(1), 5, 5, Vec::new());
         simulation.submit(job(2), 5, 5, Vec::new());
@@ -104,11 +97,11 @@ fn a_node_that_fakes_progress_cannot_hold_an_item_indefinitely() {
                 FleetSimulation::new(seed, &[faker, machine(100), faker, machine(100)]);
             simulation.submit(job(1), 12, 5, Vec::new());
             simulation.run_to_end();
-            // Without timing data for a kind of work, a segment is allowed eight one-minute leases. A
+            // Without timing data for a kind of work, a group is allowed 64 one-minute leases. A
             // thousand leases would take sixteen hours.
             let finished_ms = simulation.proved_at(job(1));
             assert!(
-                finished_ms < simulation.timeout_factor() * 3 * 3_600_000 / 4,
+                finished_ms < 6 * 3_600_000,
                 "run {seed}, fake progress from {permille} permille: {finished_ms} ms"
             );
             // The reports keep a lease alive until they reach 1000 permille, one in 54 seconds.
@@ -139,7 +132,7 @@ fn a_false_speed_delays_a_job_by_a_few_timeouts_only() {
             simulation.run_to_end();
             let finished_ms = simulation.proved_at(job(1));
             assert!(
-                finished_ms < simulation.timeout_factor() * 3_600_000 / 2,
+                finished_ms < 4 * 3_600_000,
                 "run {seed}, fake progress from {permille} permille: {finished_ms} ms"
             );
         }

@@ -4,19 +4,19 @@
 //!
 //! Invariants of every run: all jobs end with the same bytes as a fault-free run; no item has more
 //! than two live leases or is accepted twice; no node is quarantined, because no node lies.
-//! Three seeds in four have layer groups, with the invariants of `group_rules`.
+//! They also have the invariants of `group_rules`.
 //! `OBELYSK_SIM_SEED=n` replays one run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::group_rules::{Coverage, Format, GroupRules};
+use crate::group_rules::{Coverage, GroupRules};
 use crate::simulator::is_audited;
-use crate::toy::{MODEL, Toy, compute, expected_proof, join_results, spec, ungrouped_spec};
+use crate::toy::{MODEL, Toy, compute, expected_proof, join_results, spec};
 use obelysk_coordinator::core::view::NodeStatus;
 use obelysk_coordinator::core::{
     Effect, Input, JobEvent, JobId, Needs, NodeId, Policy, State, Work,
 };
-use obelysk_node::engine::{Checker as _, WorkKind};
+use obelysk_node::engine::WorkKind;
 use obelysk_protocol::wire::BlobRef;
 use obelysk_test_support::SplitMix64;
 use obelysk_test_support::quick_or_long;
@@ -84,7 +84,6 @@ pub const fn machine(speed: u64) -> Machine {
 pub struct FleetSimulation {
     random: SplitMix64,
     state: State,
-    pub format: Format,
     rules: GroupRules,
     now: u64,
     sequence: u64,
@@ -115,14 +114,9 @@ pub struct FleetSimulation {
 
 impl FleetSimulation {
     pub fn new(seed: u64, machines: &[Machine]) -> Self {
-        Self::with_format(seed, Format::of_seed(seed), machines)
-    }
-
-    pub fn with_format(seed: u64, format: Format, machines: &[Machine]) -> Self {
         let mut simulation = Self {
             random: SplitMix64::new(seed),
             state: State::new(POLICY),
-            format,
             rules: GroupRules::default(),
             now: 0,
             sequence: 0,
@@ -141,9 +135,6 @@ impl FleetSimulation {
             clock_offset_ms: 0,
             max_clock_jump_ms: 0,
         };
-        if format == Format::Groups {
-            simulation.rules.mark(&mut simulation.state);
-        }
         for (i, machine) in machines.iter().enumerate() {
             let node = NodeId(i as u32 + 1);
             simulation.machines.insert(node, *machine);
@@ -192,10 +183,7 @@ impl FleetSimulation {
     /// Submits a toy job. `peak_bytes` holds each segment's estimated memory, or is empty.
     pub fn submit(&mut self, job: JobId, segments: u32, priority: u8, peak_bytes: Vec<u64>) {
         let seed = u64::from(job.0[0]);
-        let bytes = match self.format {
-            Format::Groups => spec(segments, seed),
-            Format::Segments => ungrouped_spec(segments, seed, 0),
-        };
+        let bytes = spec(segments, seed);
         let blob = self.store_blob(bytes.clone());
         self.specs.insert(job, bytes);
         self.schedule_input(
@@ -361,15 +349,12 @@ impl FleetSimulation {
             Effect::Finish {
                 job,
                 spec,
-                commits,
                 challenge,
-                proves,
-                opens,
-                joint: _,
+                pieces,
             } => {
-                let lists = [commits, proves, opens].map(|l| self.load_all(&l));
+                let pieces = self.load_all(&pieces);
                 let [spec, challenge] = [spec, challenge].map(|b| self.load_blob(b));
-                let input = join_results(job, &spec, &lists, &challenge, None, |bytes| {
+                let input = join_results(job, &spec, &pieces, &challenge, |bytes| {
                     self.store_blob(bytes)
                 });
                 self.schedule_input(1, input);
@@ -541,15 +526,6 @@ impl FleetSimulation {
         }
     }
 
-    /// Returns how many times as long as for a segment the scheduler waits for an item whose usual
-    /// duration it does not know. A group has several layers.
-    pub const fn timeout_factor(&self) -> u64 {
-        match self.format {
-            Format::Groups => 8,
-            Format::Segments => 1,
-        }
-    }
-
     /// Returns the number of nodes that the scheduler considers connected.
     pub fn connected_nodes(&self) -> usize {
         self.state
@@ -590,7 +566,7 @@ fn simulate(seed: u64) -> usize {
     machines.push(machine(100));
     let mut simulation = FleetSimulation::new(seed, &machines);
     // After generation, each group's weights are on one node, and its items prefer to stay there.
-    if simulation.format == Format::Groups && seed.is_multiple_of(3) {
+    if seed.is_multiple_of(3) {
         let holders = (1..=machines.len() as u32).map(NodeId).cycle();
         simulation
             .state
@@ -682,10 +658,11 @@ fn a_straggler_gets_a_second_lease_and_the_loser_is_not_blamed() {
     assert!(second_leases > 0);
 }
 
-/// Asserts that the items of kind `later` run on the nodes that ran those of kind `earlier`.
-fn assert_items_stay(format: Format, earlier: WorkKind, later: WorkKind) {
+/// The node that committed to a group still has its values. Any other would have to commit again.
+#[test]
+fn pieces_stay_on_the_node_that_committed_to_the_group() {
     for seed in 0..quick_or_long(20, 50) {
-        let mut simulation = FleetSimulation::with_format(seed, format, &[machine(100); 3]);
+        let mut simulation = FleetSimulation::new(seed, &[machine(100); 3]);
         simulation.submit(job(1), 6, 5, Vec::new());
         simulation.run_to_end();
         simulation.proved_at(job(1));
@@ -698,21 +675,12 @@ fn assert_items_stay(format: Format, earlier: WorkKind, later: WorkKind) {
                 .map(|(.., work, node)| (work.segment, *node))
                 .collect()
         };
-        assert_eq!(nodes_for(later), nodes_for(earlier), "run {seed}");
+        assert_eq!(
+            nodes_for(WorkKind::Prove),
+            nodes_for(WorkKind::Commit),
+            "run {seed}"
+        );
     }
-}
-
-/// The node that committed to a group still has its values. Any other would have to commit again.
-#[test]
-fn pieces_stay_on_the_node_that_committed_to_the_group() {
-    assert_items_stay(Format::Groups, WorkKind::Commit, WorkKind::Prove);
-}
-
-/// The node that proved a segment still has its values. Any other node would have to commit to the
-/// segment again before opening it, which takes eight times as long.
-#[test]
-fn without_layer_groups_openings_stay_on_the_node_that_proved_the_segment() {
-    assert_items_stay(Format::Segments, WorkKind::Prove, WorkKind::Open);
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Simulates fleets in virtual time whose nodes fetch a segment's weights when they are first
 //! assigned work on it.
 
-use crate::group_rules::Format;
 use crate::simulator_fleet::{FleetSimulation, Machine, job, machine};
 
 /// Fifty times the duration of an item.
@@ -18,8 +17,8 @@ fn fetching_machine(speed: u64) -> Machine {
 
 /// Proves three jobs on four machines, and returns the number of downloads. It would be 16 if each
 /// item's weights went to one machine, and 64 if they went to all.
-fn downloads(seed: u64, format: Format) -> usize {
-    let mut simulation = FleetSimulation::with_format(seed, format, &[fetching_machine(100); 4]);
+fn downloads(seed: u64) -> usize {
+    let mut simulation = FleetSimulation::new(seed, &[fetching_machine(100); 4]);
     for n in 1..=3 {
         // Each job has 16 segments, priority 5 and no memory estimates.
         simulation.submit(job(n), 16, 5, Vec::new());
@@ -43,14 +42,8 @@ fn downloads(seed: u64, format: Format) -> usize {
 /// sooner, including the time to fetch the weights.
 #[test]
 fn work_goes_to_nodes_that_already_have_the_weights() {
-    let counts = [0, 1, 2].map(|seed| downloads(seed, Format::Groups));
+    let counts = [0, 1, 2].map(downloads);
     assert!(counts.iter().sum::<usize>() <= 3 * 24, "{counts:?}");
-}
-
-#[test]
-fn without_layer_groups_work_goes_to_nodes_that_already_have_the_weights() {
-    let count = downloads(3, Format::Segments);
-    assert!((16..=20).contains(&count), "{count}");
 }
 
 /// The download makes enough progress to keep the lease alive, but would take half a day.
@@ -65,8 +58,5 @@ fn a_very_slow_download_cannot_hold_a_segment_indefinitely() {
     simulation.run_to_end();
     let elapsed_ms = simulation.proved_at(job(1));
     println!("{elapsed_ms} ms");
-    assert!(
-        elapsed_ms < simulation.timeout_factor() * 40 * 60_000,
-        "{elapsed_ms} ms"
-    );
+    assert!(elapsed_ms < 320 * 60_000, "{elapsed_ms} ms");
 }

@@ -1,4 +1,4 @@
-//! The toy's jobs with layer groups, which are its default.
+//! The results of the toy's jobs, and their checks.
 //!
 //! A commit is the group's root and the digest of the state after it. The root fixes the state that
 //! the group was computed from, but nothing checks the digest against it. A piece is the digests of
@@ -129,9 +129,7 @@ impl GroupJob {
             WorkKind::Prove => self
                 .piece(group, &proved_input, challenge)
                 .ok_or_else(|| EngineError::Disagrees("the committed root is another".to_owned())),
-            // A leader that does not know the model's groups yet leases the empty open item.
-            WorkKind::Open => Ok(Vec::new()),
-            WorkKind::Joint => Err(EngineError::Malformed("no joint steps".to_owned())),
+            _ => Err(EngineError::Malformed("no item of a group".to_owned())),
         }
     }
 

@@ -11,8 +11,8 @@ use crate::loopback::{
     FaultyEngine, Outcome, TIMEOUT, admissions, config, new_membership, prove, wait_for_nodes,
 };
 use crate::toy::{MODEL, Toy, expected_proof, spec, toy};
-use obelysk_coordinator::netem::{Faults, UdpRelay};
 use obelysk_coordinator::{Blobs, Coordinator, CoordinatorConfig, submit_remote};
+use obelysk_netem::{Faults, UdpRelay};
 use obelysk_node::engine::WorkRequest;
 use obelysk_node::{CoordinatorAddress, IdentityStore, Node, NodeSettings};
 use obelysk_protocol::wire::BlobRef;

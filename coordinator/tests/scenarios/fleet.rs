@@ -186,7 +186,14 @@ impl Fleet {
 
     fn create_join_token(&self, uses: usize) -> String {
         let created = self
-            .on_coordinator(&["token", "create", "--json", "--uses", &uses.to_string()])
+            .on_coordinator(&[
+                "cluster",
+                "token",
+                "create",
+                "--json",
+                "--uses",
+                &uses.to_string(),
+            ])
             .output()
             .expect("runs");
         let created: serde_json::Value = serde_json::from_slice(&created.stdout).expect("JSON");

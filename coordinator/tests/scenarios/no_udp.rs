@@ -84,7 +84,7 @@ fn machines_without_udp_join_and_submit_over_tcp() {
         &lab,
         REFUSES_UDP,
         &folder,
-        &["token", "create", "--json", "--uses", "3"],
+        &["cluster", "token", "create", "--json", "--uses", "3"],
     ));
     assert!(
         String::from_utf8_lossy(&created.stderr).contains(FALLBACK_NOTICE),
@@ -112,7 +112,7 @@ fn machines_without_udp_join_and_submit_over_tcp() {
         &lab,
         COORDINATOR,
         &folder,
-        &["token", "create", "--json"],
+        &["cluster", "token", "create", "--json"],
     )));
     let report = json(&run(
         &lab,

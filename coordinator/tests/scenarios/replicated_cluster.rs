@@ -153,7 +153,8 @@ impl ReplicatedCluster {
                 .count()
                 == coordinators
         });
-        let token = cluster.admin_command(&["token", "create", "--uses", &nodes.to_string()]);
+        let token =
+            cluster.admin_command(&["cluster", "token", "create", "--uses", &nodes.to_string()]);
         let token = token["token"].as_str().expect("a token").to_owned();
         for node in 0..nodes {
             let name = format!("node-{node}");
@@ -258,7 +259,7 @@ impl ReplicatedCluster {
 
     /// Returns the problems that `status` lists.
     pub fn problems(&self) -> String {
-        self.admin_command(&["status"])["problems"].to_string()
+        self.admin_command(&["cluster", "status"])["problems"].to_string()
     }
 
     /// Connects or disconnects a node's network link.

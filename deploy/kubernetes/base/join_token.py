@@ -28,9 +28,9 @@ TIMEOUT_S = 60
 
 
 def obelysk(*arguments: str) -> Any:
-    ended = subprocess.run(["obelysk", *arguments, "--json"], stdout=subprocess.PIPE, timeout=TIMEOUT_S, check=False)
+    ended = subprocess.run(["obelysk", "cluster", *arguments, "--json"], stdout=subprocess.PIPE, timeout=TIMEOUT_S, check=False)
     if ended.returncode:
-        raise RuntimeError(f"`obelysk {' '.join(arguments)}` failed: {ended.stdout.decode(errors='replace').strip()}")
+        raise RuntimeError(f"`obelysk cluster {' '.join(arguments)}` failed: {ended.stdout.decode(errors='replace').strip()}")
     return json.loads(ended.stdout)
 
 

@@ -72,7 +72,7 @@ spec:
           args:
             - |
               trap 'exit 1' TERM
-              until obelysk token check - </etc/obelysk/token; do sleep 5; done
+              until obelysk cluster token check - </etc/obelysk/token; do sleep 5; done
           resources:
             requests: {cpu: 10m, memory: 32Mi}
             limits: {memory: 256Mi}

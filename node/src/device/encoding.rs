@@ -138,18 +138,23 @@ mod tests {
     /// successful rebuild gives the registered file, and a failed one none.
     fn rebuild(encoder: &Encoder<'_>, weights: &IntegerModel) -> Result<(), Error> {
         let dir = tempfile::tempdir().unwrap();
-        let model = calibration::open_or_create(&dir.path().join("calibration")).unwrap();
+        let folder = tempfile::tempdir().unwrap();
         let codewords = Codewords::default();
-        let outcome = rebuild_segment::<NodeSuite, _>(
-            encoder,
-            weights,
-            &model.registered,
-            dir.path(),
-            codewords,
-            1,
-        );
+        let security = obelysk_protocol::verifier::registered::SecurityParams::standard(2);
+        let output = (folder.path(), codewords);
+        let model = crate::local_prover::register(
+            NodeSuite::ID,
+            &calibration::model(),
+            security,
+            [0; 32],
+            output,
+            &|_| (),
+        )
+        .unwrap();
+        let outcome =
+            rebuild_segment::<NodeSuite, _>(encoder, weights, &model, dir.path(), codewords, 1);
         let [registered, rebuilt] =
-            [&model.path, dir.path()].map(|dir| std::fs::read(oracle_path(dir, 1)).ok());
+            [folder.path(), dir.path()].map(|dir| std::fs::read(oracle_path(dir, 1)).ok());
         assert!(rebuilt == registered.filter(|_| outcome.is_ok()));
         outcome
     }

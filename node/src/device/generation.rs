@@ -40,7 +40,6 @@ mod tests {
     use crate::{NodeSuite, WorkKind};
     use obelysk_cuda::budget::ModelMemory;
     use obelysk_cuda::generation::Generator;
-    use obelysk_cuda::host::Host;
     use obelysk_model::WeightSource;
     use obelysk_model::toy::{self, Int16Toy};
     use obelysk_protocol::circuit::Sequence;
@@ -48,6 +47,7 @@ mod tests {
     use obelysk_protocol::verifier::registered::SecurityParams;
     use obelysk_shard::kernels::simd::Simd;
     use obelysk_shard::registration::register_groups;
+    use obelysk_test_gpu::host::Host;
     use std::sync::Arc;
 
     #[test]

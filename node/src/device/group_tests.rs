@@ -6,18 +6,19 @@ use crate::job_bytes::{Challenge, CommitBlob, JobSpec};
 use crate::model_folder::REGISTERED_FILE;
 use crate::{NodeSuite, WorkKind, hidden};
 use obelysk_cuda::groups::form_group;
-use obelysk_cuda::host::Host;
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::generate_batch;
 use obelysk_model::toy::{self, Int16Toy};
+use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::circuit::{Sequence, segment_count};
 use obelysk_protocol::verifier::aggregate::LazyStatement;
+use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::proof::MODE_FORKED;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::draw_seed;
-use obelysk_shard::registration::{Codewords, register_with_codewords};
+use obelysk_shard::registration::register_groups;
+use obelysk_test_gpu::host::Host;
 use std::path::Path;
 
 /// Few queries and bits of grinding, so that the emulated devices finish quickly.
@@ -26,8 +27,9 @@ const SECURITY: SecurityParams = SecurityParams {
     g_seed: 3,
     g_fold: 2,
     g_query: 4,
+    ..SecurityParams::standard(1)
 };
-/// The segment of the first layer.
+/// The group of the first layer.
 const LAYER: u32 = 1;
 
 type TestEngine = DeviceEngine<NodeSuite, Host>;
@@ -72,7 +74,7 @@ fn run(
     Ok(engine.run(&request, inputs, &|_| ())?.blob)
 }
 
-/// Commits every segment on `engine`, and returns the job's challenge.
+/// Commits every group on `engine`, and returns the job's challenge.
 fn challenge(engine: &TestEngine, model: &ModelFolder, spec: &JobSpec) -> Vec<u8> {
     let mut challenge = Challenge {
         output: Vec::new(),
@@ -81,9 +83,9 @@ fn challenge(engine: &TestEngine, model: &ModelFolder, spec: &JobSpec) -> Vec<u8
     };
     let mut state = Vec::new();
     let descriptor = &model.registered.descriptor;
-    let segments = segment_count(descriptor) as u32;
+    let segments = model.registered.groups().count() as u32;
     for segment in 0..segments {
-        // Only the last segment of an encoder has an output.
+        // Only the last group of an encoder has an output.
         let has_output = segment + 1 == segments && !descriptor.generates();
         let channels = descriptor.width() as usize * usize::from(has_output);
         let run = |kind| run(engine, spec, kind, segment, &state, &[]).unwrap();
@@ -107,14 +109,14 @@ fn assert_public_weights_use_every_gpu(group: &TestEngine, dir: &Path) {
     let cpu = engine(Vec::new(), &[]);
     let [registered, on_gpu] = [&cpu, group].map(|engine| {
         let encoder = engine.encoder();
-        let codewords = Codewords::default();
-        register_with_codewords::<NodeSuite, _>(
+        let groups = Groups::from_sizes([1, 1, 2]).unwrap();
+        register_groups::<NodeSuite, _>(
             &encoder,
             &model,
-            SECURITY,
+            &groups,
+            SECURITY.joint(),
             [7; 32],
             dir,
-            codewords,
             &|_| (),
         )
         .unwrap()
@@ -131,26 +133,18 @@ fn assert_public_weights_use_every_gpu(group: &TestEngine, dir: &Path) {
         permit: None,
     };
     let challenge = challenge(&cpu, &folder, &spec);
-    let mut inputs = vec![run(&cpu, &spec, WorkKind::Forward, 0, &[], &[]).unwrap()];
-    for kind in [
-        WorkKind::Forward,
-        WorkKind::Commit,
-        WorkKind::Prove,
-        WorkKind::Open,
-    ] {
+    let inputs = [run(&cpu, &spec, WorkKind::Forward, 0, &[], &[]).unwrap()];
+    for kind in WorkKind::OF_GROUP {
         let [expected, output] = [&cpu, group]
             .map(|engine| run(engine, &spec, kind, LAYER, &inputs, &challenge).unwrap());
         assert!(output == expected, "{kind:?}");
         let launches = take_launches(group);
         assert!(!launches.contains(&0), "{kind:?}: {launches:?}");
-        if kind == WorkKind::Prove {
-            inputs.push(output);
-        }
     }
 }
 
 /// Registers a model with hidden weights, and returns it with a permitted job.
-fn hidden_job(dir: &Path) -> (ModelFolder, JobSpec) {
+fn hidden_job(dir: &Path, groups: Option<&Groups>) -> (ModelFolder, JobSpec) {
     let mut model = toy::int16(&Int16Toy {
         layers: 1,
         hidden_weights: true,
@@ -160,7 +154,15 @@ fn hidden_job(dir: &Path) -> (ModelFolder, JobSpec) {
         // Rows must be long enough for the random tails.
         decoder.row_log = 16;
     }
-    let registered = hidden::register(&model, [7; 32], dir, &|_| ());
+    let registered = hidden::register_with(
+        &Simd::default(),
+        &model,
+        groups,
+        SecurityParams::with_tails(model.descriptor.blowup_log()),
+        [7; 32],
+        dir,
+        &|_| (),
+    );
     let folder = save(&model, &registered.unwrap().unwrap(), dir);
     let prompt = [3, 14, 15];
     let completion = generate_batch(&model.descriptor, &model.weights, &[&prompt], 1, &[]).unwrap();
@@ -176,7 +178,7 @@ fn hidden_job(dir: &Path) -> (ModelFolder, JobSpec) {
 }
 
 fn assert_hidden_weights_use_the_first_gpu(group: &TestEngine, dir: &Path) {
-    let (folder, spec) = hidden_job(dir);
+    let (folder, spec) = hidden_job(dir, Groups::from_sizes([1, 1, 1]).as_ref());
     group.adopt(folder.clone());
     let cpu = engine(Vec::new(), &[folder]);
     let inputs = [run(&cpu, &spec, WorkKind::Forward, 0, &[], &[]).unwrap()];
@@ -228,7 +230,7 @@ fn a_full_gpu_suggests_a_split_and_a_lost_member_loses_the_group() {
 /// A second proof under the same pads would reveal weights, so an invalid first proof must stay on
 /// the node.
 #[test]
-fn an_invalid_proof_of_hidden_weights_never_leaves_the_node() {
+fn an_invalid_proof_of_hidden_weights_without_groups_never_leaves_the_node() {
     let dir = tempfile::tempdir().unwrap();
     // With this bug, commitments are right and the sumcheck of the lookups is wrong.
     let sound = obelysk_cuda::source::text();
@@ -240,16 +242,12 @@ fn an_invalid_proof_of_hidden_weights_never_leaves_the_node() {
     let Some(device) = emulated_device(&obelysk_test_support::target_tmp(), &faulty) else {
         return;
     };
-    let (folder, spec) = hidden_job(dir.path());
+    let (folder, spec) = hidden_job(dir.path(), None);
     let models = [folder];
-    let cpu = engine(Vec::new(), &models);
-    let challenge = challenge(&cpu, &models[0], &spec);
-    let prove = |engine: &TestEngine| run(engine, &spec, WorkKind::Prove, 0, &[], &challenge);
-    let error = prove(&engine(vec![device.with_thread_order(0)], &models)).unwrap_err();
+    let prove = |engine: &TestEngine| run(engine, &spec, WorkKind::Prove, 0, &[], &[]);
+    let error = prove(&engine(vec![device], &models)).unwrap_err();
     assert!(
         error.to_string().contains("differently from the CPU"),
         "{error}"
     );
-    let with_fallback = DeviceEngine::new(Some(device), false, models.to_vec(), 1 << 30);
-    assert!(prove(&with_fallback).unwrap() == prove(&cpu).unwrap());
 }

@@ -11,8 +11,8 @@ use obelysk_runtime::Error;
 use obelysk_shard::prover::commitment::RegistrationError;
 use obelysk_shard::registration::{Codewords, RegisterError, oracle_path, rebuild_tables};
 
+use super::ungrouped::committed_file_bytes;
 use crate::Encoder;
-use crate::earlier_formats::committed_file_bytes;
 use crate::error::TransportError;
 use crate::model_folder::ModelFolder;
 use crate::models::{ModelFile, ModelManifest};

@@ -1,7 +1,6 @@
 //! Queries of the model cache that are used when the coordinator places a model's layers on this
 //! node: the model's folder, the segments on disk, and whether another segment fits.
 
-use crate::job_bytes::JobSpec;
 use obelysk_net::engine::WorkRequest;
 use std::ops::Range;
 
@@ -10,26 +9,14 @@ use crate::model_folder::ModelFolder;
 use crate::models::ModelFile;
 
 impl ModelCache {
-    /// Returns the segments whose weights a work item reads: those of its layer group, or else one,
-    /// which in a long text is not its own.
+    /// Returns the segments whose weights a work item reads: those of its layer group.
     pub(crate) fn weights_for(&self, request: &WorkRequest) -> Range<u32> {
-        let model = self.state().models.get(&request.model).cloned();
-        if let Some(model) = model.as_ref().filter(|model| !model.groups.is_empty()) {
-            return model
-                .groups
-                .get(request.segment as usize)
-                .cloned()
-                .unwrap_or_default();
-        }
-        // Jobs with hidden weights may arrive in another form, but they have no passes.
-        let segment = model.zip(JobSpec::decode(&request.spec).ok()).map_or(
-            request.segment,
-            |(model, spec)| {
-                let segments = model.folder.registered.segments(&spec.input());
-                segments.registered(request.segment as usize) as u32
-            },
-        );
-        segment..segment.saturating_add(1)
+        let groups = self
+            .folder(&request.model)
+            .map(|folder| folder.registered.groups());
+        let segments =
+            groups.and_then(|groups| groups.ranges().get(request.segment as usize).cloned());
+        segments.map_or(0..0, |segments| segments.start as u32..segments.end as u32)
     }
 
     /// Returns the folder of a downloaded model.

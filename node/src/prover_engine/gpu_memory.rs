@@ -25,10 +25,9 @@ impl<S: HashSuite, D: Device> ProverEngine<S, CudaBackend<D>> {
     /// split, so they are proved on `first_gpu`.
     pub(crate) fn on_group(mut self, first_gpu: CudaBackend<D>) -> Self {
         let group_bytes = self.backend.own_memory().unwrap_or(0);
-        let first_gpu_bytes = first_gpu.own_memory().unwrap_or(0);
         self.hidden_backend = Arc::new(first_gpu);
         self.shared_gpus = Some(self.backend.shared_gpus());
-        self.with_device_caches(group_bytes, first_gpu_bytes)
+        self.with_device_memory(group_bytes)
     }
 }
 
@@ -57,7 +56,6 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         let waiting_bytes = waiting.limit_witnesses(limits.witness_bytes);
         let spare_bytes = available_bytes.saturating_sub(memory.full_bytes());
         let limit_bytes = self.limits.committed_bytes.min(spare_bytes);
-        self.limit_segments(limit_bytes.saturating_sub(waiting_bytes));
         Some(WitnessBudget {
             limit_bytes,
             waiting_bytes,
@@ -96,7 +94,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         let estimate = || {
             let registered = &model.registered;
             let input = PublicInput::blank(&registered.descriptor, tokens);
-            let groups = GroupMemory::of_proof(&registered.into(), &input)?;
+            let groups = GroupMemory::of_proof(registered, &input)?;
             let needed_bytes = groups.iter().map(GroupMemory::min_bytes).max();
             let needed_bytes = needed_bytes.unwrap_or(0);
             gpus.make_room(needed_bytes, 0);
@@ -110,7 +108,6 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     /// Frees the weights and witnesses that are cached in the backend's memory. Waiting groups keep
     /// their trees, so they are not committed again.
     pub(crate) fn free_gpu_caches(&self) {
-        self.caches.segments.clear();
         self.caches.groups.limit_witnesses(0);
         for model in self.loaded_models.values() {
             model.evict_tiles();

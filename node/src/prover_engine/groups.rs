@@ -6,7 +6,6 @@ use super::errors::{check_root, engine_error, job_error, malformed};
 use super::group_cache::WaitingGroup;
 use super::limits::WitnessBudget;
 use super::links::LinkItem;
-use crate::earlier_formats;
 use crate::engine::{EngineError, GroupWork, WorkRequest};
 use crate::group_job::{GroupChallenge, GroupCommit, GroupJobSpec};
 use crate::group_memory;
@@ -38,19 +37,19 @@ const PASS_PERMILLE: usize = 350;
 const MIN_PIECE_BYTES: usize = 1 << 18;
 
 /// A callback that receives the number of segments in each finished span.
-type OnSpan<'a> = dyn Fn(usize) + Sync + 'a;
+pub(super) type OnSpan<'a> = dyn Fn(usize) + Sync + 'a;
 
 /// A group's work item with its inputs decoded.
-struct GroupItem<'a, S: HashSuite, B: Backend> {
-    engine: &'a ProverEngine<S, B>,
-    model: &'a LoadedModel<S, B>,
+pub(super) struct GroupItem<'a, S: HashSuite, B: Backend> {
+    pub(super) engine: &'a ProverEngine<S, B>,
+    pub(super) model: &'a LoadedModel<S, B>,
     request: &'a WorkRequest,
-    spec: GroupJobSpec,
-    input: PublicInput,
-    group: Group,
+    pub(super) spec: GroupJobSpec,
+    pub(super) input: PublicInput,
+    pub(super) group: Group,
     /// The group's keys, if the model has hidden weights.
     share: Option<GroupShare>,
-    permit: Option<GroupPermit>,
+    pub(super) permit: Option<GroupPermit>,
     link: Option<LinkItem<'a, S, B>>,
     /// The encoded hidden state of the own rows that enters the group; empty for the first.
     input_blob: &'a [u8],
@@ -59,7 +58,7 @@ struct GroupItem<'a, S: HashSuite, B: Backend> {
 }
 
 impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
-    /// Runs a work item of a model with layer groups, and returns its result.
+    /// Runs a work item, and returns its result.
     pub(super) fn run_group(
         &self,
         model: &LoadedModel<S, B>,
@@ -69,8 +68,14 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     ) -> Result<Vec<u8>, EngineError> {
         let item = GroupItem::decode(self, model, request, inputs)?;
         let Some(work) = GroupWork::from_kind(request.kind) else {
-            return earlier_formats::group_opening(request.kind);
+            let kind = request.kind.name();
+            return Err(EngineError::Malformed(format!(
+                "a group has no {kind} item"
+            )));
         };
+        if !model.registered.is_grouped() {
+            return item.run_ungrouped(work, progress);
+        }
         self.caches.states.trim();
         // The rows of a parent that is restored pass through each segment too.
         let parts = 1 + item.link.as_ref().map_or(0, LinkItem::restored_parts);
@@ -122,7 +127,7 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
         };
         is_valid.map_err(invalid_statement)?;
         let index = request.segment as usize;
-        let layout = spec.layout(&(&model.registered).into());
+        let layout = spec.layout(&model.registered);
         let Some(group) = layout
             .groups()
             .get(index)
@@ -429,11 +434,11 @@ fn invalid_statement(error: VerifyError) -> EngineError {
 }
 
 /// The work of an item, which reports its spans.
-type ItemWork<'a> = dyn Fn(&OnSpan<'_>) -> Result<Vec<u8>, EngineError> + Sync + 'a;
+pub(super) type ItemWork<'a> = dyn Fn(&OnSpan<'_>) -> Result<Vec<u8>, EngineError> + Sync + 'a;
 
 /// Runs `work` on another thread, because only this one may call `progress`. If that unwinds to
 /// cancel the item, the work stops too.
-fn relay_progress(
+pub(super) fn relay_progress(
     steps: usize,
     progress: &dyn Fn(u32),
     work: &ItemWork<'_>,

@@ -28,13 +28,12 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     ) -> WitnessBudget {
         let groups = &self.caches.groups;
         let item_bytes = self.item_bytes(model, input).max(link_bytes);
-        let host = self.limit_weights(model, item_bytes, None);
+        self.limit_weights(model, item_bytes, None);
         let limit_bytes =
             (self.limits).witness_limit(item_bytes.saturating_add(groups.base_bytes()));
         let will_commit = matches!(GroupWork::from_kind(request.kind), Some(GroupWork::Commit));
         let waiting_bytes =
             groups.make_room(self.backend(), &request.job, limit_bytes, will_commit);
-        self.limit_segments(host.committed_bytes.saturating_sub(waiting_bytes));
         WitnessBudget {
             limit_bytes,
             waiting_bytes,

@@ -1,6 +1,5 @@
-//! Configures the size limits of a prover engine's caches, and the folder that it spills to. The
-//! caches hold model weights, committed activations, and the state between the steps of mode 2's
-//! aggregated opening.
+//! Configures the size limits of a prover engine's caches, which hold model weights and committed
+//! activations.
 
 use crate::group_memory;
 use crate::machine::{MemoryBudget, ResidentBytes};
@@ -10,7 +9,6 @@ use obelysk_net::service::stages::WORKING_MEMORY_FACTOR;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::registered::Registered;
-use std::path::PathBuf;
 
 /// Returns the size for which a job's memory is estimated.
 pub(super) fn job_size(input: &PublicInput) -> ProofSize {
@@ -44,7 +42,6 @@ pub fn largest_item_of(model: &Registered, tokens: usize) -> usize {
 }
 
 /// Like [`largest_item_of`], for a job whose checked rows are known.
-#[doc(hidden)]
 pub fn largest_item_for_size(model: &Registered, size: ProofSize) -> usize {
     let segment_bytes = largest_item_bytes(&model.descriptor, size);
     let bytes = group_memory::largest_item_bytes(model, size.tokens(), segment_bytes as u64);
@@ -77,8 +74,6 @@ pub struct CacheLimits {
     witness_bytes: usize,
     /// The limit of the model cache, if the engine caches codewords.
     pub(super) model_cache_bytes: Option<u64>,
-    pub(crate) aggregated_bytes: usize,
-    pub(crate) spill_folder: PathBuf,
     budget: MemoryBudget,
     /// Live size of the weights that generation holds in memory.
     resident_weight_bytes: ResidentBytes,
@@ -91,8 +86,7 @@ impl Default for CacheLimits {
 }
 
 impl CacheLimits {
-    /// Returns the limits for a node with this budget. State is spilled to the system's temporary
-    /// folder.
+    /// Returns the limits for a node with this budget.
     #[must_use]
     pub fn from_budget(budget: MemoryBudget) -> Self {
         Self {
@@ -100,8 +94,6 @@ impl CacheLimits {
             committed_bytes: budget.committed_bytes(),
             witness_bytes: usize::MAX,
             model_cache_bytes: None,
-            aggregated_bytes: budget.aggregated_bytes(),
-            spill_folder: std::env::temp_dir(),
             budget,
             resident_weight_bytes: ResidentBytes::default(),
         }
@@ -126,9 +118,7 @@ impl CacheLimits {
     /// Returns the limits while an item that needs `item_bytes` runs. The weight cache shrinks
     /// first, as rereading weights costs less than committing again.
     pub(super) fn limits_during_item(&self, item_bytes: usize) -> EffectiveLimits {
-        let reserved_bytes = item_bytes
-            .saturating_add(self.budget.reserve_bytes())
-            .saturating_add(self.aggregated_bytes);
+        let reserved_bytes = item_bytes.saturating_add(self.budget.reserve_bytes());
         let free_bytes = self.proving_bytes().saturating_sub(reserved_bytes);
         let committed_bytes = self.committed_bytes.min(free_bytes);
         EffectiveLimits {
@@ -152,9 +142,7 @@ impl CacheLimits {
         tile_bytes: usize,
         item_bytes: usize,
     ) -> EffectiveLimits {
-        let free_bytes = gpu_bytes
-            .saturating_sub(item_bytes)
-            .saturating_sub(self.aggregated_bytes);
+        let free_bytes = gpu_bytes.saturating_sub(item_bytes);
         let committed_bytes = self.committed_bytes.min(free_bytes);
         EffectiveLimits {
             weight_bytes: tile_bytes.min(free_bytes - committed_bytes),
@@ -181,8 +169,8 @@ impl CacheLimits {
         }
     }
 
-    /// Sets the limit for committed values. A segment that is evicted is committed to again when it
-    /// is proved or opened.
+    /// Sets the limit for committed values. A group that is evicted is committed to again when it
+    /// is proved.
     #[must_use]
     pub fn with_committed_bytes(self, committed_bytes: usize) -> Self {
         Self {
@@ -201,25 +189,6 @@ impl CacheLimits {
             ..self
         }
     }
-
-    /// Sets the limit for the state of segments between aggregated steps. Any excess is spilled to disk.
-    #[must_use]
-    pub fn with_aggregated_bytes(self, aggregated_bytes: usize) -> Self {
-        Self {
-            aggregated_bytes,
-            ..self
-        }
-    }
-
-    /// Sets the folder for spilled joint state, which must exist. The files are anonymous, so they
-    /// are deleted when the process exits.
-    #[must_use]
-    pub fn with_spill_folder(self, spill_folder: PathBuf) -> Self {
-        Self {
-            spill_folder,
-            ..self
-        }
-    }
 }
 
 #[cfg(test)]
@@ -228,14 +197,12 @@ mod tests {
 
     #[test]
     fn a_gpus_caches_leave_room_for_the_item() {
-        let limits = CacheLimits::default()
-            .with_committed_bytes(8)
-            .with_aggregated_bytes(3);
+        let limits = CacheLimits::default().with_committed_bytes(8);
         for (item_bytes, weight_bytes, committed_bytes) in
             [(7, 6, 8), (10, 3, 8), (16, 0, 5), (30, 0, 0)]
         {
             assert_eq!(
-                limits.limits_on_gpu(24, 6, item_bytes),
+                limits.limits_on_gpu(21, 6, item_bytes),
                 EffectiveLimits {
                     weight_bytes,
                     committed_bytes
@@ -258,11 +225,11 @@ mod tests {
             )
         };
         assert_eq!(
-            [0, 900, 1000, 1400, 1700, usize::MAX].map(fit),
+            [0, 1000, 1100, 1500, 1800, usize::MAX].map(fit),
             [(400, 400), (400, 400), (300, 400), (0, 300), (0, 0), (0, 0)]
         );
         resident.set(900);
-        assert_eq!([0, 100, 500].map(fit), [(400, 400), (300, 400), (0, 300)]);
+        assert_eq!([0, 200, 600].map(fit), [(400, 400), (300, 400), (0, 300)]);
         assert_eq!(
             [0, 300, 900].map(|item| limits.witness_limit(item)),
             [600, 400, 0]

@@ -141,7 +141,7 @@ impl<'a, S: HashSuite, B: Backend> LinkItem<'a, S, B> {
     fn start(&self, inherited: Option<GroupState>) -> LinkRun {
         let LinkSpec { prefix, parent, .. } = self.link.clone();
         let inherited = inherited.into_iter().collect();
-        LinkRun::new(&(&self.model.registered).into(), prefix, parent, inherited)
+        LinkRun::new(&self.model.registered, prefix, parent, inherited)
     }
 
     /// Starts the link for a forward item. Also returns what precedes the own rows in the item's result.
@@ -183,7 +183,7 @@ impl<'a, S: HashSuite, B: Backend> LinkItem<'a, S, B> {
 
     /// Returns the link's own state of the committed group.
     pub fn own_state(&self, run: &LinkRun) -> GroupState {
-        run.own_state(&(&self.model.registered).into(), self.group.index())
+        run.own_state(&self.model.registered, self.group.index())
     }
 
     /// Retains the link's own state once its group is proved, for the next link.

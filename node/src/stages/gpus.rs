@@ -272,9 +272,9 @@ fn warn(text: &str) {
 mod tests {
     use super::*;
     use crate::SuiteEngine;
-    use obelysk_cuda::host::Host;
     use obelysk_model::infer::int16::stage::{Chunk, Stage};
     use obelysk_model::toy::{self, Int16Toy};
+    use obelysk_test_gpu::host::Host;
 
     /// Half of this holds the weights of one toy model, but not of two.
     const GPU_BYTES: usize = 2 << 20;

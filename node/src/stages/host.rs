@@ -107,7 +107,6 @@ impl StageHost {
     }
 
     /// Lets generation take all the memory of the GPUs so far, because their nodes will get no jobs.
-    #[doc(hidden)]
     #[must_use]
     pub fn without_proving(mut self) -> Self {
         self.members.reserve_nothing_for_proving();

@@ -55,9 +55,6 @@ impl StageService {
                     role = None;
                     continue;
                 }
-                Err(error @ ServiceError::Unsupported(_)) => {
-                    return tracing::warn!(%error, "this node proves, but does not generate");
-                }
                 Err(error) => tracing::warn!(%error, "the stage stream failed; it is opened again"),
                 Ok(_) => {}
             }
@@ -176,17 +173,8 @@ impl StageService {
             memory_bytes: node.host.resources.node_memory_bytes(),
             weight_bytes: u64::from(generates) * node.host.offered_weight_bytes(&context.gpus),
             sequence_bytes: context.sequence_bytes,
-            can_score: true,
-            can_mask: true,
-            can_decode: true,
-            can_prove_groups: true,
             gpu_bytes: (own_gpus.iter().map(|bytes| *bytes as u64)).reduce(u64::saturating_add),
-            can_verify_drafts: true,
             has_gpu: generation.is_some(),
-            can_fork: true,
-            can_keep_stages: true,
-            can_rerun: true,
-            can_admit: true,
             gpus: u16::try_from(own_gpus.len())
                 .ok()
                 .filter(|count| *count > 0),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use obelysk_net::leader::LeaderWatch;
-use obelysk_net::service::{ServiceError, gpu};
+use obelysk_net::service::gpu;
 use obelysk_protocol::wire::{Message, NodeHello, Welcome};
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 
@@ -72,10 +72,6 @@ pub(super) async fn open(
         && let Err(error) = gpu::report(&connection, &report).await
     {
         tracing::debug!(%error, "the GPU's speed was not reported");
-        // Such a coordinator asks for no retests, but may repeat its calibration.
-        if matches!(error, ServiceError::Unsupported(_)) {
-            node.reported_gpu = None;
-        }
     }
     Ok(OpenSession {
         endpoint,

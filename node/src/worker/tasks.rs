@@ -16,8 +16,7 @@ use std::time::{Duration, Instant};
 use obelysk_model::fetch::space;
 use obelysk_net::service::task_jobs::{NODE_SERVICE, Spent};
 use obelysk_net::service::tasks::{
-    Blob, Cause, FURTHER_NODE_SERVICE, MAX_ACCESS_BYTES, Order, Report, Resources, SERVICE,
-    TASK_EPOCH, Task, TaskFailure, TaskId,
+    Blob, Cause, MAX_ACCESS_BYTES, Order, Report, Resources, TASK_EPOCH, Task, TaskFailure, TaskId,
 };
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::usage::CpuTimer;
@@ -125,8 +124,6 @@ struct Computed {
 /// The sending half of the stream of tasks.
 struct Reports {
     stream: SendStream,
-    /// Whether the coordinator reads the time that a task took.
-    has_times: bool,
 }
 
 impl Reports {
@@ -136,8 +133,7 @@ impl Reports {
 
     async fn send_outputs(&mut self, computed: &Computed) -> Result<(), ServiceError> {
         let blobs = computed.outputs.iter().map(|file| file.blob().into());
-        let spent = self.has_times.then(|| serde_json::to_vec(&computed.spent));
-        let payload = spent.and_then(Result::ok).unwrap_or_default();
+        let payload = serde_json::to_vec(&computed.spent).unwrap_or_default();
         service::send(&mut self.stream, &Report::Made(blobs.collect()), &payload).await
     }
 }
@@ -224,32 +220,20 @@ impl TaskRunner {
             .for_each(|node| self.machine.elect(node));
     }
 
-    /// Accepts tasks for as long as the connection lasts, if the coordinator has this service.
+    /// Accepts tasks for as long as the connection lasts.
     pub(super) async fn serve(self: Arc<Self>, connection: Connection) {
         self.wait_for_first_node(FIRST_NODE_TIMEOUT).await;
         while connection.close_reason().is_none() {
-            match self.serve_stream(&connection).await {
-                Err(ServiceError::Unsupported(_)) => return,
-                Err(error) => tracing::debug!(%error, "the stream of tasks ended"),
-                Ok(()) => {}
+            if let Err(error) = self.serve_stream(&connection).await {
+                tracing::debug!(%error, "the stream of tasks ended");
             }
             tokio::time::sleep(REOPEN_PAUSE).await;
         }
     }
 
     async fn serve_stream(self: &Arc<Self>, connection: &Connection) -> Result<(), ServiceError> {
-        let earlier_name = if self.first_node().is_none() {
-            SERVICE
-        } else {
-            FURTHER_NODE_SERVICE
-        };
-        let opened = service::open(connection, NODE_SERVICE).await;
-        let has_times = opened.is_ok();
-        let (stream, recv) = match opened {
-            Err(ServiceError::Unsupported(_)) => service::open(connection, earlier_name).await?,
-            opened => opened?,
-        };
-        let mut send = Reports { stream, has_times };
+        let (stream, recv) = service::open(connection, NODE_SERVICE).await?;
+        let mut send = Reports { stream };
         let (order_sender, mut orders) = mpsc::channel(1);
         let work = async {
             loop {

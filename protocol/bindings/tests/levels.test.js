@@ -45,7 +45,7 @@ const modelId = JSON.parse(execFileSync(program, register, { stdio: "pipe" })).m
 /** Starts a server that stops with the test, and returns its base URL. */
 async function serve(context, ...flags) {
   const options = ["--model", "scripted", "--listen", "127.0.0.1:0", "--state", mkdtempSync(join(work, "state-")), "--max-tokens", "2048"];
-  const server = spawn(program, [...common, "serve", ...options, "--prove", "asked", "--batch-wait", "1s", ...flags]);
+  const server = spawn(program, [...common, "serve", ...options, "--prove", "requested", "--batch-wait", "1s", ...flags]);
   const ended = once(server, "close");
   context.after(() => (server.kill("SIGKILL"), ended));
   let log = "";

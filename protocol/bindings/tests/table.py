@@ -145,7 +145,7 @@ def row(program: str, case: Case, proof: Path) -> dict[str, Any]:
     """Write the proof, and return its row with the program's verdict: the statement and its warnings, or the reason."""
     proof.write_bytes(case.proof)
     home = proof.with_suffix(".home")
-    arguments = ["verify", str(proof), "--model", str(case.registration), *["--drawn"] * case.options.get("drawn", False)]
+    arguments = ["verify", str(proof), "--model", str(case.registration), *["--sampled"] * case.options.get("drawn", False)]
     arguments += [f"--{name}={case.options[name]}" for name in ("temperature", "seed", "sequence", "key") if name in case.options]
     arguments += [f"--allow={code}" for code in (*PROOF_WARNINGS, *FILE_WARNINGS)]
     found = run(program, arguments, home)

@@ -55,7 +55,7 @@ pub fn for_each_case(export: &mut dyn FnMut(Case) -> Result<()>) -> Result<()> {
             shifts = shifts.with_largest_stream();
         }
         add(
-            format!("{shifts:?}, {:?}", model(shifts, 1).layers[0].features()),
+            format!("{shifts:?}, {:?}", model(shifts, 1).layers[0].features),
             layer_with_largest_activation(&mut limit, &|limit| build(model(shifts, limit)))?,
         )?;
     }
@@ -70,7 +70,7 @@ pub fn for_each_case(export: &mut dyn FnMut(Case) -> Result<()>) -> Result<()> {
         .chain(dense_block_models())
     {
         add(
-            format!("{} heads, {:?}", model.heads, model.layers[0].features()),
+            format!("{} heads, {:?}", model.heads, model.layers[0].features),
             build_layer(VARIANT, &model)?,
         )?;
     }
@@ -94,7 +94,7 @@ pub fn for_each_case(export: &mut dyn FnMut(Case) -> Result<()>) -> Result<()> {
 pub fn with_features(mut model: Int16Model, edit: impl FnOnce(&mut LayerFeatures)) -> Int16Model {
     let mut features = LayerFeatures::default();
     edit(&mut features);
-    model.layers[0].set_features(&features);
+    model.layers[0].features = features;
     model
 }
 
@@ -281,7 +281,7 @@ fn fine_slices() -> impl Iterator<Item = Int16Model> {
     mix_models()
         .zip(softmaxes.cycle())
         .map(|(mut model, (score_shift, has_sinks))| {
-            let mix_fraction = model.layers[0].features().mix_fraction;
+            let mix_fraction = model.layers[0].features.mix_fraction;
             model.layers[0].score_shift = score_shift;
             with_features(model, |features| {
                 features.slice = Some(Slice::Attention);
@@ -309,7 +309,7 @@ fn check_ranges() -> Result<()> {
     for edit in edits {
         let model = with_features(tiny_model(GATED, 1), edit);
         if build_layer(VARIANT, &model).is_ok() {
-            let features = model.layers[0].features();
+            let features = &model.layers[0].features;
             return Err(format!(
                 "the verifier admits {features:?}, which is not exported: widen the ranges"
             )

@@ -156,6 +156,7 @@ pub fn tiny_model(shifts: Shifts, max_activation: i32) -> Int16Model {
             .collect(),
         gated: shifts.product_shift,
         down: into_stream(shifts.limb_bits),
+        features: Default::default(),
     };
     Int16Model {
         name: String::new(),
@@ -173,6 +174,7 @@ pub fn tiny_model(shifts: Shifts, max_activation: i32) -> Int16Model {
         stream_log: shifts.stream_bits,
         hidden_weights: false,
         hidden_biases: 0,
+        one_witness: false,
         learned_positions: is_ungated,
         // These are the RoPE angles per position, in units of `2^-64` turns.
         frequencies: if is_ungated {

@@ -100,7 +100,7 @@ fn build(model: &Int16Model, rows: usize, segment: usize, form: LayerForm) -> Re
 pub fn describe(model: &Int16Model) -> String {
     let layer = &model.layers[0];
     let shifts = (layer.score_shift, layer.gated);
-    format!("shifts {shifts:?}, {:?}", layer.features())
+    format!("shifts {shifts:?}, {:?}", layer.features)
 }
 
 fn lean(model: &Int16Model) -> Result<Variant> {

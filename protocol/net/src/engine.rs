@@ -3,23 +3,20 @@
 //!
 //! A job (one proof) has three items for each layer group of its model, see [`GroupWork`]. The
 //! coordinator draws the challenge once all groups are committed, and assembles the proof once all
-//! are proved. A boundary is the hidden state between two groups.
+//! are proved. A boundary is the hidden state between two groups. A model without layer groups is
+//! one group, whose piece is the whole proof.
 //!
 //! Engines and checkers are deterministic: equal arguments give equal bytes on every machine. The
 //! cluster relies on this to rerun work after a failure, and to decide which of two disagreeing
 //! nodes was wrong.
 
 mod checker;
-mod earlier_formats;
-#[doc(hidden)]
 pub mod estimate;
-#[doc(hidden)]
 pub mod links;
 
 use crate::service::gpu::GpuReport;
 
 pub use checker::{Checker, Trial};
-pub use earlier_formats::{JoinOutcome, JointStep, LoadPart, Pieces};
 pub use obelysk_protocol::wire::WorkKind;
 
 /// The kinds of item of a layer group, in the order in which they run.
@@ -34,7 +31,7 @@ pub enum GroupWork {
 }
 
 impl GroupWork {
-    /// Converts a kind on the wire. Returns `None` for those of earlier formats.
+    /// Converts a kind on the wire. Returns `None` for one that only stored records have.
     #[must_use]
     pub const fn from_kind(kind: WorkKind) -> Option<Self> {
         match kind {
@@ -55,12 +52,11 @@ pub struct WorkRequest {
     pub model: [u8; 32],
     /// The kind of work.
     pub kind: WorkKind,
-    /// Index of the layer group or, in earlier formats, of the segment.
+    /// Index of the layer group.
     pub segment: u32,
     /// The job's specification, or this item's [`GroupChecker::share`] of it.
     pub spec: Vec<u8>,
-    /// The job's challenge for a prove item, and empty before it. See [`Checker`] for the items of
-    /// earlier formats.
+    /// The job's challenge for a prove item, and empty before it.
     pub extra: Vec<u8>,
 }
 
@@ -146,8 +142,7 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Runs one work item. Blocking; called on a dedicated thread, one call at a time.
     ///
-    /// `inputs` holds the boundary before the group, and is empty for the first group. See
-    /// [`Checker`] for the items of earlier formats.
+    /// `inputs` holds the boundary before the group, and is empty for the first group.
     ///
     /// `progress` takes a value in thousandths. Only an **increasing** value renews the lease, so
     /// call it at intervals shorter than the lease. If the item has been cancelled, `progress`
@@ -190,7 +185,6 @@ pub enum CheckError {
 }
 
 /// The result of a prove item, with what [`GroupChecker::check`] compares it with.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub struct Piece<'a> {
     /// The group's index.
@@ -203,8 +197,8 @@ pub struct Piece<'a> {
     pub bytes: &'a [u8],
 }
 
-/// Verifies the results of one job with layer groups. [`Checker::groups`] creates it. Its methods
-/// are synchronous and pure, and are called on blocking threads.
+/// Verifies the results of one job. [`Checker::job`] creates it. Its methods are synchronous and
+/// pure, and are called on blocking threads.
 pub trait GroupChecker {
     /// Admits the job, and returns its number of groups.
     ///
@@ -216,13 +210,11 @@ pub trait GroupChecker {
     fn peak_bytes(&self) -> Vec<u64>;
 
     /// Estimates the cost of each group's items from its circuits. It is empty if there is no estimate.
-    #[doc(hidden)]
     fn estimate(&self) -> Vec<estimate::ItemEstimates> {
         Vec::new()
     }
 
     /// Returns whether [`Self::check`] accepts a piece, and [`Self::assemble`] would find it secure.
-    #[doc(hidden)]
     fn confirms(&self, _piece: &Piece<'_>) -> bool {
         false
     }
@@ -232,17 +224,14 @@ pub trait GroupChecker {
     ///
     /// # Soundness
     /// Only a member of the same cluster may be believed. Each has the authority's key, and may lead.
-    #[doc(hidden)]
     fn trust(&self, _piece: &Piece<'_>) {}
 
     /// Returns the states that the job reads and leaves, if it is a link of a continued proof.
-    #[doc(hidden)]
     fn link(&self) -> Option<links::LinkStates> {
         None
     }
 
     /// Returns the size of the largest hidden state of a link of a continued proof, and otherwise 0.
-    #[doc(hidden)]
     fn link_state_bytes(&self) -> u64 {
         0
     }

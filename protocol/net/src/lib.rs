@@ -10,27 +10,22 @@
 
 pub mod address;
 pub mod backoff;
-#[doc(hidden)]
 pub mod crypto;
-#[doc(hidden)]
 pub mod disk_reserve;
 pub mod engine;
 pub mod error;
 pub mod http;
 pub mod identity;
-#[doc(hidden)]
 pub mod leader;
 pub mod metrics;
 pub mod models;
 pub mod scrape;
-#[doc(hidden)]
 pub mod service;
 pub mod submit;
 pub mod trace;
 pub mod traffic;
 pub mod transport;
 pub mod usage;
-#[doc(hidden)]
 pub mod watch;
 
 pub use address::CoordinatorAddress;

@@ -190,17 +190,6 @@ pub async fn submit_or_join(
     submission.run(&mut on_update).await
 }
 
-/// Adds the remedy to an earlier coordinator's refusal of a large specification.
-fn advise_upgrade(mut error: TransportError) -> TransportError {
-    let earlier_limit = format!("may have more than {}", jobs::MAX_SMALL_SPEC_BYTES);
-    if let TransportError::Refused { reason, .. } = &mut error
-        && reason.ends_with(&earlier_limit)
-    {
-        reason.push_str("; upgrade the coordinator to this release");
-    }
-    error
-}
-
 impl<'a> Submission<'a> {
     fn new(
         submitter: Submitter<'a>,
@@ -323,7 +312,7 @@ impl<'a> Submission<'a> {
         // An unauthorised client receives its refusal here, while the upload of the specification
         // is never read. The upload has the epoch 0, because it belongs to no lease.
         tokio::select! {
-            stored = store(&connection, 0, blob, self.spec) => stored.map_err(advise_upgrade)?,
+            stored = store(&connection, 0, blob, self.spec) => stored?,
             early = read_message(&mut recv) => return Err(match early? {
                 Some(Message::Refused(refusal)) => TransportError::Refused { reason: refusal.reason, retry: refusal.retry },
                 Some(other) => TransportError::Unexpected { expected: "no message during the upload of the specification", got: other.id() },
@@ -355,9 +344,7 @@ impl<'a> Submission<'a> {
                 }
                 Some(Message::JobDone(done)) => break done,
                 Some(Message::JobFailed(failed)) => {
-                    // Release 0.2.0 sends the words that this error adds.
-                    let reason = failed.reason.trim_start_matches("job failed: ");
-                    return Err(SubmitError::Job(reason.to_owned()));
+                    return Err(SubmitError::Job(failed.reason));
                 }
                 Some(Message::Refused(refusal)) => {
                     return Err(TransportError::Refused {

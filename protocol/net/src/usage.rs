@@ -97,7 +97,6 @@ fn parse_cpu_time(stat: &str) -> Option<Duration> {
 }
 
 /// Formats a byte count in binary units, such as MiB.
-#[doc(hidden)]
 #[must_use]
 pub fn format_bytes(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];

@@ -81,7 +81,6 @@ pub(crate) fn member_items<'a>(object: &'a str, name: &str) -> Vec<&'a str> {
 
 /// Replaces each escape that is half of a surrogate pair by that of U+FFFD. JavaScript leaves such a
 /// half when it shortens a text, and an agent then repeats it in every request.
-#[doc(hidden)]
 #[must_use]
 pub fn repair_surrogates(json: &[u8]) -> Cow<'_, [u8]> {
     const REPLACEMENT: &[u8] = br"\ufffd";

@@ -227,7 +227,6 @@ impl WarningPolicy {
 
     /// Also allows the codes that a proof has only if the caller's options accept them: a tolerance,
     /// a scored text, and any seed.
-    #[doc(hidden)]
     #[must_use]
     pub fn for_proof(self, accepts_any_seed: bool) -> Self {
         self.allowing(WarningCode::TOLERANCE, true)

@@ -7,19 +7,19 @@
 
 pub mod calldata;
 pub mod calls;
-mod earlier_formats;
 mod error;
 mod felts;
 mod queries;
+mod whole_proof;
 
-pub use earlier_formats::parts::Division;
-pub use earlier_formats::probe::{Shape, approximate_programs, programs};
-pub use earlier_formats::program::Program;
-pub use earlier_formats::session::{
-    OpeningTrace, SegmentTrace, Session, SessionError, parse, session, session_with,
-};
-pub use earlier_formats::{cost, interpret, joint, lists, program};
 pub use error::{ProgramError, ReadError};
 pub use felts::{Felts, HALVES, NONCES, Packing, SYMBOLS, WORDS, put_extension};
 pub use queries::query_arguments;
 pub use starknet_types_core::felt::Felt;
+pub use whole_proof::parts::Division;
+pub use whole_proof::probe::{Shape, approximate_programs, programs};
+pub use whole_proof::program::Program;
+pub use whole_proof::session::{
+    OpeningTrace, SegmentTrace, Session, SessionError, parse, session, session_with,
+};
+pub use whole_proof::{cost, interpret, joint, lists, program};

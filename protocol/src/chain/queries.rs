@@ -4,7 +4,7 @@
 use super::calls::opening::QueryState;
 use super::calls::put_list;
 use super::{Felt, SessionError, interpret};
-use crate::chain::earlier_formats::session::{opening_error, trace_opening};
+use crate::chain::whole_proof::session::{opening_error, trace_opening};
 use crate::transcript::{Poseidon252, Transcript};
 use crate::verifier::opening::{CombinedProof, OpeningParams, OracleClaim};
 

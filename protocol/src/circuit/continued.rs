@@ -28,7 +28,6 @@ pub const STATE_SUFFIX: &str = ".state";
 /// most 1,025 more than its keys, so they still have 16 bits.
 pub const MAX_CONTINUED_TOKENS: usize = 32_768;
 /// The advice for a text that is too long for standard attention.
-#[doc(hidden)]
 pub const CONVERSION_ADVICE: &str =
     "`obelysk model convert MODEL` gives the model fine attention, which takes 32768 tokens";
 
@@ -364,7 +363,7 @@ impl StateLayout {
 /// of a delta slice.
 #[must_use]
 pub fn state_cells(model: &Int16Model, layer: usize, tokens: usize) -> u64 {
-    let Some(layer) = model.layers.get(layer).map(Int16Layer::unpack) else {
+    let Some(layer) = model.layers.get(layer) else {
         return 0;
     };
     match &layer.features.delta_rule {
@@ -382,7 +381,7 @@ pub fn state_tile_log(model: &Int16Model) -> usize {
     // A block of keys is never larger than one of values, nor a tail than a recurrent state.
     let keys = PAGE_LOG + StateLayout::new(model).keys.log;
     let tail = |layer: &Int16Layer| {
-        Some(TAIL_ROWS_LOG + layer.features().delta_rule?.projected_blocks().log)
+        Some(TAIL_ROWS_LOG + layer.features.delta_rule.as_ref()?.projected_blocks().log)
     };
     let tails = model.layers.iter().filter_map(tail);
     tails.fold(keys.min(model.row_log.into()), usize::min)
@@ -392,7 +391,7 @@ pub fn state_tile_log(model: &Int16Model) -> usize {
 #[must_use]
 pub fn layers_with_state(model: &Int16Model, segments: Range<usize>) -> Vec<usize> {
     let has_state = |&layer: &usize| {
-        let layer = model.layers.get(layer).map(Int16Layer::unpack);
+        let layer = model.layers.get(layer);
         layer.is_some_and(|layer| layer.has_attention() || layer.features.delta_rule.is_some())
     };
     let layers = segments.filter_map(|segment| segment.checked_sub(1));

@@ -6,7 +6,6 @@
 
 pub mod attention;
 pub mod builder;
-#[doc(hidden)]
 pub mod continued;
 pub mod decoder;
 pub mod decoding;
@@ -24,7 +23,6 @@ pub mod lists;
 mod memory;
 pub mod merge;
 pub mod norm;
-#[doc(hidden)]
 pub mod padded;
 pub mod passes;
 pub mod rotary;
@@ -89,7 +87,6 @@ pub fn build_with_form(
 ///
 /// # Errors
 /// As [`build`].
-#[doc(hidden)]
 pub fn build_for_text(
     descriptor: &Descriptor,
     exp: &ExpTables,

@@ -158,7 +158,6 @@ impl Noise {
     }
 
     /// Returns the row, if this is a reference to a mask or to bounds.
-    #[doc(hidden)]
     #[must_use]
     pub const fn masked_row(&self) -> Option<u32> {
         self.masked_row

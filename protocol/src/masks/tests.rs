@@ -4,8 +4,8 @@
 use super::*;
 use crate::circuit::{PublicInput, Sequence};
 use crate::transcript::Blake2s;
-use crate::verifier::aggregate::input_digest;
 use crate::verifier::registered::Registered;
+use crate::verifier::seed::input_digest;
 use crate::verifier::statement::LazyStatement;
 
 fn hex(key: &Key) -> String {

@@ -14,21 +14,31 @@ use crate::field::{M31, QM31};
 pub type Digest = [u8; 32];
 
 /// One-byte domain separators. A value is never reused for another purpose.
-#[doc(hidden)]
 pub mod domain {
+    /// Absorbing bytes.
     pub const ABSORB: u8 = 1;
+    /// Drawing a challenge.
     pub const DRAW: u8 = 2;
+    /// A block of the stream that a challenge is read from.
     pub const STREAM: u8 = 3;
+    /// The prefix that all nonces of a proof of work share.
     pub const POW_PREFIX: u8 = 4;
+    /// One nonce of a proof of work.
     pub const POW: u8 = 5;
+    /// Forking a transcript.
     pub const FORK: u8 = 6;
+    /// A transcript's digest.
     pub const DIGEST: u8 = 7;
     /// This domain and the following ones are for suites that do not encode all absorbed data as
     /// bytes.
     pub const ABSORB_FELTS: u8 = 8;
+    /// Absorbing a digest.
     pub const ABSORB_DIGEST: u8 = 9;
+    /// Absorbing a 64-bit number.
     pub const ABSORB_U64: u8 = 10;
+    /// Absorbing 32-bit words.
     pub const ABSORB_U32S: u8 = 11;
+    /// Hashing a large input before it is absorbed.
     pub const LARGE: u8 = 12;
     /// Merkle leaves, in suites that have no personalisation field.
     pub const LEAF: u8 = 16;

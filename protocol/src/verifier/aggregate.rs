@@ -1,8 +1,6 @@
 //! Verifies a whole proof: derives the seed from its header, verifies each layer group, and
 //! requires a security level (`docs/specification/soundness.md` §6). Groups share only the seed and
 //! the values of their boundaries.
-//!
-//! This module also exports the released functions, which take a `Registered`.
 
 use super::bytes::Reader;
 use super::cache::VerifierCache;
@@ -10,26 +8,19 @@ use super::error::VerifyError;
 use super::groups::{GroupInstance, GroupProof, verify_groups};
 use super::mode::Mode;
 use super::proof::Header;
-use super::registration::Registration;
+use super::registered::Registered;
 use super::seed::open_statement_with;
-use super::soundness;
 use super::source::{PieceCollector, ProofSource, malformed};
+use super::{soundness, text};
+use crate::circuit::input::HIDDEN_ID;
 use crate::circuit::padded::unpadded;
 use crate::circuit::{PublicInput, Sequence};
 use crate::transcript::{Digest, HashSuite, Seed, Transcript};
 
-pub use super::adapters::{
-    Statement, boundary_count, boundary_point, check_suite, input_digest, input_for_segment,
-    input_for_span, main_transcript, open_statement, oracle_claims, read_proof, segment_before,
-    verify, verify_bytes, verify_claims, verify_reduced, verify_registered, verify_sampled,
-    verify_secure, verify_segment, verify_segment_opening,
-};
-#[doc(hidden)]
-pub use super::earlier_formats::{next_start, verify_aggregated};
 pub use super::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
 pub use super::seed::{absorb_closing, absorb_roots};
 pub use super::span::{VerifiedFork, segment_fork};
-pub use super::statement::{LazyStatement, StatementView, check_input};
+pub use super::statement::{LazyStatement, Statement, StatementView, check_input};
 
 /// Minimum Fiat–Shamir security in bits. Weaker proofs are rejected, whatever parameters the model
 /// was registered with.
@@ -71,7 +62,7 @@ impl Accepted {
 /// # Errors
 /// As [`verify_bytes`], except for hidden text and token lists.
 pub fn check_proof<S: HashSuite>(
-    model: &Registration<'_>,
+    model: &Registered,
     bytes: &[u8],
     cache: Option<&VerifierCache>,
 ) -> Result<Accepted, VerifyError> {
@@ -97,7 +88,7 @@ pub(super) fn require_security(accepted: &Accepted) -> Result<(), VerifyError> {
 
 /// Verifies a proof while it parses it, and adds its pieces to `pieces`.
 pub(super) fn parse_and_verify<S: HashSuite>(
-    model: &Registration<'_>,
+    model: &Registered,
     bytes: &[u8],
     cache: Option<&VerifierCache>,
     pieces: Option<&mut Vec<GroupProof>>,
@@ -123,7 +114,7 @@ pub(super) fn parse_and_verify<S: HashSuite>(
 
 /// Verifies everything that follows the header.
 pub(super) fn verify_parts<S: HashSuite>(
-    model: &Registration<'_>,
+    model: &Registered,
     header: &Header,
     statement: LazyStatement,
     mut transcript: Transcript<S>,
@@ -133,7 +124,7 @@ pub(super) fn verify_parts<S: HashSuite>(
     let layout = model.layout_of(statement.text());
     let groups = GroupInstance::<S>::all(model, header, &statement, seed, &layout);
     // The registration fixes the format, so a prover cannot choose it. An earlier one has one group.
-    let security_bits = match model.earlier_format() {
+    let security_bits = match model.ungrouped() {
         None => verify_groups(&mut transcript, &groups, parts)?,
         Some(format) => format.verify(&mut transcript, header, &groups[0], parts)?,
     };
@@ -161,7 +152,7 @@ pub(super) fn verify_parts<S: HashSuite>(
 /// # Errors
 /// [`VerifyError`] if the bytes are not a canonical proof, or an equation does not hold.
 pub fn read_pieces<S: HashSuite>(
-    model: &Registration<'_>,
+    model: &Registered,
     bytes: &[u8],
 ) -> Result<(Header, Vec<GroupProof>), VerifyError> {
     let header = Header::read(&mut Reader::new(bytes)).map_err(malformed)?;
@@ -181,4 +172,63 @@ pub(super) fn reject_lists(accepted: Accepted) -> Result<Accepted, VerifyError> 
          accept only plain exact answers: use `obelysk verify`"
             .to_owned(),
     ))
+}
+
+/// Parses and verifies a serialised proof. It also accepts sampled completions (see
+/// [`verify_sampled`]), and never panics on any bytes.
+///
+/// # Errors
+/// - [`VerifyError::Malformed`] if the bytes are not a canonical proof.
+/// - [`VerifyError::Hiding`] if the weights are masked but the circuits rely on checked weights.
+/// - [`VerifyError::Security`] if the model's parameters give less than `MINIMUM_SECURITY_BITS`.
+/// - [`VerifyError::HiddenText`] if the proof hides tokens; use [`text::verify`] for those.
+/// - [`VerifyError::Input`] if the proof has token lists; use [`verifier::verify`](crate::verifier::verify) for those.
+/// - Otherwise the error of the step that failed.
+pub fn verify_bytes<S: HashSuite>(
+    model: &Registered,
+    bytes: &[u8],
+) -> Result<Accepted, VerifyError> {
+    check_proof::<S>(model, bytes, None)
+        .and_then(reject_lists)
+        .and_then(reject_hidden_text)
+}
+
+/// Like [`verifier::verify`](crate::verifier::verify) with the default options, but returns no warnings.
+///
+/// # Errors
+/// As for [`verify_bytes`], and [`VerifyError::Drawn`] for a sampled completion.
+pub fn verify_registered(model: &Registered, bytes: &[u8]) -> Result<Accepted, VerifyError> {
+    verify_sampled(model, bytes)?.greedy()
+}
+
+/// Like [`verifier::verify`](crate::verifier::verify) with any sampling allowed, but returns no warnings.
+///
+/// # Errors
+/// As [`verify_bytes`].
+///
+/// # Soundness
+/// The party that chooses the seed can try many and keep the completion it prefers. The caller must
+/// check `Sequence::sampling` and consider who chose the seed.
+pub fn verify_sampled(model: &Registered, bytes: &[u8]) -> Result<Accepted, VerifyError> {
+    text::verify(model, bytes).and_then(reject_hidden_text)
+}
+
+fn reject_hidden_text(accepted: Accepted) -> Result<Accepted, VerifyError> {
+    if accepted.ids.contains(&HIDDEN_ID) {
+        Err(VerifyError::HiddenText)
+    } else {
+        Ok(accepted)
+    }
+}
+
+/// Like [`verify_bytes`], but without the minimum security level, which is what "reduced" means
+/// here. Meant for tests on toy models whose weak parameters make forgeries cheap to attempt.
+///
+/// # Errors
+/// As [`verify_bytes`].
+pub fn verify_reduced<S: HashSuite>(
+    model: &Registered,
+    bytes: &[u8],
+) -> Result<Accepted, VerifyError> {
+    parse_and_verify::<S>(model, bytes, None, None).and_then(reject_lists)
 }

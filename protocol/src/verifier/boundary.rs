@@ -6,14 +6,14 @@
 
 use super::final_sumcheck::RowShape;
 use super::instance::SegmentBoundaries;
-use super::registration::Registration;
+use super::registered::Registered;
 use super::segment::{Boundary, InputOn, SegmentInput};
 use super::statement::StatementView;
 use crate::PROTOCOL_VERSION;
 use crate::circuit::continued::Text;
 use crate::circuit::segment::Circuit;
 use crate::circuit::{PublicInput, segment_count};
-use crate::transcript::{ForkKind, Machine, Seed, fork};
+use crate::transcript::{ForkKind, HashSuite, Machine, Seed, fork};
 use std::ops::Range;
 
 /// Returns the random point at which the given segment and the next one evaluate their copies of
@@ -22,7 +22,7 @@ use std::ops::Range;
 pub fn boundary_point<M: Machine>(
     seed: &Seed<M::Digest>,
     statement: &impl StatementView,
-    model: &Registration<'_>,
+    model: &Registered,
     segment_index: usize,
 ) -> Vec<M::Element> {
     // The point depends only on the seed, so neither side waits for the other. Two different states
@@ -43,7 +43,7 @@ pub fn boundary_point<M: Machine>(
 /// Returns a span's view of the statement: its circuit, its two boundaries and the claimed output.
 #[must_use]
 pub fn input_for_span<'a, M: Machine>(
-    model: &Registration<'_>,
+    model: &Registered,
     statement: &'a impl StatementView,
     seed: &Seed<M::Digest>,
     span: Range<usize>,
@@ -70,7 +70,7 @@ pub fn input_for_span<'a, M: Machine>(
         output: &statement.input().output,
         shape: RowShape {
             h: usize::from(model.descriptor.row_log()),
-            g_fold: u32::from(model.params.g_fold),
+            g_fold: u32::from(model.security.g_fold),
         },
     }
 }
@@ -78,12 +78,12 @@ pub fn input_for_span<'a, M: Machine>(
 /// Returns the number of boundary values in a proof for this input: one per column of each boundary
 /// between spans, and one more if tokens are hidden.
 #[must_use]
-pub fn boundary_count(model: &Registration<'_>, input: &PublicInput) -> usize {
+pub fn boundary_count(model: &Registered, input: &PublicInput) -> usize {
     boundary_count_of(model, input.into())
 }
 
 /// Like [`boundary_count`], also for a link of a continued proof.
-pub(super) fn boundary_count_of(model: &Registration<'_>, text: Text<'_>) -> usize {
+pub(super) fn boundary_count_of(model: &Registered, text: Text<'_>) -> usize {
     let input = text.input;
     (model.layout_of(text).spans().count() - 1) * model.descriptor.boundary_columns(input.tokens())
         + input.text_values()
@@ -93,7 +93,7 @@ pub(super) fn boundary_count_of(model: &Registration<'_>, text: Text<'_>) -> usi
 /// the boundary is the column of hidden tokens if there are any.
 pub(super) fn boundary_vars(
     statement: &impl StatementView,
-    model: &Registration<'_>,
+    model: &Registered,
     segment_index: usize,
 ) -> usize {
     let text = (segment_index == model.segments(statement.input()).count() - 1)
@@ -105,8 +105,28 @@ pub(super) fn boundary_vars(
 /// Returns the index of the previous segment. The last segment precedes the first, because hidden
 /// tokens form a boundary between them. Proofs with hidden tokens have no passes.
 #[must_use]
-pub fn segment_before(model: &Registration<'_>, index: usize) -> usize {
+pub fn segment_before(model: &Registered, index: usize) -> usize {
     index
         .checked_sub(1)
-        .unwrap_or(segment_count(model.descriptor) - 1)
+        .unwrap_or(segment_count(&model.descriptor) - 1)
+}
+
+/// Like [`input_for_span`], for a single segment.
+#[must_use]
+pub fn input_for_segment<'a, S: HashSuite>(
+    model: &Registered,
+    statement: &'a impl StatementView,
+    seed: &Seed,
+    index: usize,
+    circuit: &'a Circuit,
+    boundaries: SegmentBoundaries<'_>,
+) -> SegmentInput<'a> {
+    input_for_span::<S>(
+        model,
+        statement,
+        seed,
+        index..index + 1,
+        circuit,
+        boundaries,
+    )
 }

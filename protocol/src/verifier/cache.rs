@@ -6,7 +6,7 @@ mod tests;
 
 use super::error::VerifyError;
 use super::groups::SpanCircuit;
-use super::registration::Registration;
+use super::registered::Registered;
 use super::seed::RegistrationHashes;
 use super::statement::{LazyStatement, StatementView};
 use crate::circuit::LayerForm;
@@ -119,7 +119,7 @@ impl VerifierCache {
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the same as [`RegistrationHashes::new`].
+    /// Returns the same as [`RegisteredHashes::new`].
     pub(super) fn registration_hashes<S: HashSuite>(
         &self,
         mut encoded: Vec<u8>,
@@ -150,7 +150,7 @@ impl VerifierCache {
     /// Returns the same as [`SpanCircuit::build`].
     pub(super) fn span_circuit(
         &self,
-        model: &Registration<'_>,
+        model: &Registered,
         statement: &LazyStatement,
         span: &Range<usize>,
     ) -> Result<Arc<SpanCircuit>, VerifyError> {

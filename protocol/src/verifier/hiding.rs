@@ -31,7 +31,7 @@ use super::opening::{
     GrindingRound, OpeningError, OpeningParams, OpeningShape, OracleClaim, ReducedOracle,
     absorb_statement, reduce_rows,
 };
-use super::registration::Registration;
+use super::registered::Registered;
 use super::segment::{self, Boundary, ClaimsProof, SegmentInput};
 use super::span::{check_registered, oracle_claims};
 use super::statement::StatementView;
@@ -39,11 +39,6 @@ use crate::PROTOCOL_VERSION;
 use crate::circuit::segment::{Circuit, Column};
 use crate::field::{QM31, RoundPoly};
 use crate::transcript::{Digest, ForkKind, HashSuite, Seed, Transcript, fork};
-
-#[doc(hidden)]
-pub use super::adapters::{
-    BatchedPads, boundary_weight, check_supported, padded_input, reduce_claims, with_mask_column,
-};
 
 /// The part of a segment's proof that exists only with pads, in addition to the claims and the
 /// opening.
@@ -89,7 +84,7 @@ impl PadsProof {
 /// Adds the mask column to the circuit if the model's proofs use pads. It is a full row of random
 /// cells that no constraint reads.
 #[must_use]
-pub fn add_mask_column(model: &Registration<'_>, mut circuit: Circuit) -> Circuit {
+pub fn add_mask_column(model: &Registered, mut circuit: Circuit) -> Circuit {
     if model.epoch.is_some() {
         circuit.columns.push(Column {
             name: "mask".to_owned(),
@@ -121,7 +116,7 @@ pub fn equation_count(circuit: &Circuit) -> usize {
 pub fn boundary_pad_weight<S: HashSuite>(
     seed: &Seed,
     statement: &impl StatementView,
-    model: &Registration<'_>,
+    model: &Registered,
     boundary_index: usize,
 ) -> QM31 {
     let mut transcript = fork::<S>(
@@ -142,7 +137,7 @@ pub fn boundary_pad_weight<S: HashSuite>(
 /// [`boundary_pad_weight`] times a pad.
 #[must_use]
 pub fn input_with_pads<'a, S: HashSuite>(
-    model: &Registration<'_>,
+    model: &Registered,
     statement: &'a impl StatementView,
     seed: &Seed,
     index: usize,
@@ -211,7 +206,7 @@ pub fn shared_pads(input: &SegmentInput<'_, Affine>) -> u32 {
 /// As for [`segment::reduce`]. The returned claims and equations must still be proved.
 pub fn reduce_padded_claims<S: HashSuite>(
     transcript: &mut Transcript<S>,
-    model: &Registration<'_>,
+    model: &Registered,
     input: &SegmentInput<'_, Affine>,
     index: usize,
     root: Digest,
@@ -298,7 +293,7 @@ pub fn check_pad_capacity(
 /// # Errors
 /// [`VerifyError::Input`] unless the model is an int16 decoder with hidden weights and without
 /// committed function tables.
-pub fn check_model(model: &Registration<'_>) -> Result<(), VerifyError> {
+pub fn check_model(model: &Registered) -> Result<(), VerifyError> {
     let decoder = model.descriptor.int16();
     if decoder.is_some_and(|decoder| decoder.hidden_weights) && model.tables.is_none() {
         return Ok(());

@@ -17,7 +17,6 @@ use super::opening::{
     stretched_bits, verify_masked_in,
 };
 use super::registered::Registered;
-use super::registration::Registration;
 use super::segment::registered_rows;
 use super::soundness::{is_sufficient, weaker};
 use crate::circuit::{self, PublicInput, Sequence, exp_tables, segment_count};
@@ -30,8 +29,8 @@ const VERSION: u32 = 1;
 
 /// The statement of a link: two registrations that are claimed to have the same weights.
 pub struct Link<'a> {
-    old: Registration<'a>,
-    new: Registration<'a>,
+    old: &'a Registered,
+    new: &'a Registered,
     /// The index and the number of weight rows of each segment that has weights.
     pub segments: Vec<(usize, usize)>,
 }
@@ -59,7 +58,7 @@ impl<'a> Link<'a> {
     pub fn new(old: &'a Registered, new: &'a Registered) -> Result<Self, VerifyError> {
         let reject = |reason: &str| Err(VerifyError::Input(reason.to_owned()));
         for model in [old, new] {
-            check_model(&model.into())?;
+            check_model(model)?;
             if model.epoch.is_none() {
                 return reject(
                     "only registrations with hidden weights can be linked: for other \
@@ -117,7 +116,7 @@ impl<'a> Link<'a> {
     #[must_use]
     pub fn transcript<S: HashSuite>(&self, root: &Digest) -> Transcript<S> {
         let mut transcript =
-            Transcript::new("obelysk link").with_stretching(self.new.params().is_stretched);
+            Transcript::new("obelysk link").with_stretching(self.new.security.is_stretched);
         transcript.absorb_large("old", &self.old.write());
         transcript.absorb_large("new", &self.new.write());
         transcript.absorb_digest("root", root);
@@ -172,8 +171,7 @@ impl<'a> Link<'a> {
                 claim: Claim::Point { r, value },
             }
         };
-        let root_of =
-            |model: &Registration<'_>, segment| model.weight_root(segment).unwrap_or_default();
+        let root_of = |model: &Registered, segment| model.weight_root(segment).unwrap_or_default();
         let registered_trees = (0..)
             .zip(&self.segments)
             .flat_map(|(pad, &(segment, rows))| {
@@ -289,7 +287,7 @@ pub fn verify<S: HashSuite>(
     let proof = LinkProof::read(&link, bytes)?;
     // The opening tells joint trees apart by their roots.
     for model in [&link.old, &link.new] {
-        for weights in model.groups.iter().filter_map(|group| group.weight_root) {
+        for weights in model.group_roots() {
             model.check_roots(weights, proof.root)?;
         }
     }
@@ -313,7 +311,7 @@ pub fn verify<S: HashSuite>(
     )
     .map_err(opening_error)?;
     let shape = link.shape();
-    let bits = if new.params().is_stretched {
+    let bits = if new.security.is_stretched {
         stretched_bits(&params)
     } else {
         masked_bits(&shape, 1, shape.oracles.len())

@@ -158,14 +158,13 @@ mod tests {
     use crate::field::{M31, QM31};
     use crate::verifier::plan::source_eval;
     use crate::verifier::registered::Registered;
-    use crate::verifier::registration::Registration;
     use crate::verifier::statement::{LazyStatement, StatementView};
 
     #[test]
     fn masks_in_the_statement_have_the_values_of_the_provers_tables() {
         let file = include_bytes!("../../../tests/golden/groups-1/proofs/registered.obr");
         let registered = Registered::read(file).unwrap();
-        let model = Registration::from(&registered);
+        let model = &registered;
         let vocab = registered.descriptor.vocab();
         // The second of the three blocks of rows has no mask.
         let mask = |row: u32| match row {

@@ -11,8 +11,7 @@
 //! # The way of a proof
 //!
 //! 1. [`verify`] is the entry point. It takes a [registration's file](registered) and a [proof], and
-//!    applies the caller's policy to what was proved. [`aggregate`] runs the other steps on a
-//!    [`Registration`], which has the groups and the roots of their weights.
+//!    applies the caller's policy to what was proved. [`aggregate`] runs the other steps.
 //! 2. [`seed`] checks the [statement], absorbs all commitments and draws the seed.
 //! 3. [`groups`] divides the proof into one piece per group, and each into spans. [`boundary`] makes
 //!    each span's input equal the output of the one before it.
@@ -33,8 +32,8 @@
 //! | many proofs of one model | [`VerifierCache`] |
 //! | contracts | [`tables`] |
 //! | recording the steps as gates | [`Machine`](crate::transcript::Machine), then [`statement_data`] |
-//! | proofs without layer groups, and modes | [`earlier_formats`], to which [`aggregate`] turns after step 2 |
-//! | the released structs, and functions that take them | `adapters` |
+//! | proofs without layer groups, and modes | [`ungrouped`], to which [`aggregate`] turns after step 2 |
+//! | a whole proof as one struct | [`parsed`] |
 //!
 //! # Overflow
 //!
@@ -42,7 +41,6 @@
 //! The modules that parse and bound the input deny unchecked arithmetic. The others compute on
 //! bounded values, which `protocol/tests/verifier` tests at their extremes.
 
-mod adapters;
 pub mod affine;
 pub mod aggregate;
 pub mod boundary;
@@ -50,9 +48,7 @@ pub mod boundary;
 pub mod bytes;
 mod cache;
 pub mod code;
-#[doc(hidden)]
 pub mod continued;
-pub mod earlier_formats;
 pub mod error;
 pub mod final_sumcheck;
 pub mod groups;
@@ -67,6 +63,7 @@ pub mod merkle;
 pub mod opening;
 #[deny(clippy::arithmetic_side_effects)]
 pub mod params;
+pub mod parsed;
 pub mod plan;
 pub mod points;
 pub mod product;
@@ -74,8 +71,6 @@ pub mod product;
 pub mod proof;
 #[deny(clippy::arithmetic_side_effects)]
 pub mod registered;
-#[deny(clippy::arithmetic_side_effects)]
-pub mod registration;
 mod score;
 pub mod seed;
 pub mod segment;
@@ -91,17 +86,17 @@ pub mod sumcheck;
 pub mod tables;
 pub mod text;
 mod tolerance;
+pub mod ungrouped;
 pub mod value;
 #[deny(clippy::arithmetic_side_effects)]
 pub mod verdict;
 
 pub use cache::VerifierCache;
 pub use continued::Checkpoint;
-pub use earlier_formats::mode;
 pub use error::VerifyError;
-pub use registration::Registration;
 pub use score::{CompletionScore, TokenLogprob, TokenScore};
 pub use tolerance::{Tolerance, ToleranceError};
+pub use ungrouped::mode;
 pub use verdict::{
     Rejection, SamplingPolicy, Verdict, VerifyOptions, Warning, needed_checkpoint, verify,
 };

@@ -12,8 +12,7 @@ pub(super) const SALT_SYMBOLS: u32 = 5;
 /// The security parameters of a model's proofs, and the variants of the protocol that they use. The
 /// model id covers them, so nothing at run time can change them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ProofParams {
+pub struct SecurityParams {
     /// Number of query positions per opening.
     pub queries: u16,
     /// Grinding bits before the seed. With stretching, they are added to log2 of the leaves of the
@@ -29,9 +28,63 @@ pub struct ProofParams {
     pub has_joint_trees: bool,
 }
 
-impl ProofParams {
+impl SecurityParams {
     /// The largest valid [`Self::g_seed`]. Nobody can grind that many bits.
     pub const MAX_G_SEED: u8 = 63;
+
+    /// Returns parameters for at least 100 bits of security at rate `2^-blowup_log` (unique
+    /// decoding, no conjecture).
+    #[must_use]
+    pub const fn standard(blowup_log: u8) -> Self {
+        let queries = match blowup_log {
+            1 => 195,
+            2 => 120,
+            3 => 98,
+            _ => 88,
+        };
+        Self {
+            queries,
+            g_seed: 16,
+            g_fold: 8,
+            g_query: 20,
+            is_stretched: false,
+            has_joint_trees: false,
+        }
+    }
+
+    /// Like [`Self::standard`], for registrations with hidden weights. The random tails of their
+    /// rows reduce the code's distance, and more queries compensate for that.
+    #[must_use]
+    pub const fn with_tails(blowup_log: u8) -> Self {
+        let queries = match blowup_log {
+            1 => 210,
+            2 => 123,
+            3 => 99,
+            _ => 89,
+        };
+        Self {
+            queries,
+            ..Self::standard(blowup_log)
+        }
+    }
+
+    /// Returns these parameters with [`Self::has_joint_trees`].
+    #[must_use]
+    pub const fn joint(self) -> Self {
+        Self {
+            has_joint_trees: true,
+            ..self
+        }
+    }
+
+    /// Returns these parameters with [`Self::is_stretched`].
+    #[must_use]
+    pub const fn stretched(self) -> Self {
+        Self {
+            is_stretched: true,
+            ..self
+        }
+    }
 
     /// Returns the opening parameters of a model. `h` is log2 of the length of a committed row.
     pub(super) fn opening(self, descriptor: &Descriptor, is_hidden: bool) -> OpeningParams {

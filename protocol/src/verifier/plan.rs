@@ -55,7 +55,6 @@ pub struct Plan<F = QM31, E = QM31> {
 }
 
 /// A claim that a step outside the circuit leaves: the terms of all groups add up to `value`.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ColumnClaims<E = QM31> {

@@ -7,7 +7,6 @@
 
 use super::bytes::{BytesError, Reader, put_felts};
 use super::continued::CONTINUED_PROOF_VERSION;
-use super::earlier_formats::JOINT_PROOF_VERSION;
 use super::final_sumcheck::{FinalProof, point_len, value_rows};
 use super::groups::GROUPS_PROOF_VERSION;
 use super::hiding::PadsProof;
@@ -15,6 +14,7 @@ use super::logup::GkrLayer;
 use super::opening::{CombinedProof, Form, OpeningParams, OpeningProof, OpeningShape, OracleShape};
 use super::product::ProductProof;
 use super::segment::{ClaimsProof, registered_rows};
+use super::ungrouped::JOINT_PROOF_VERSION;
 use crate::PROTOCOL_VERSION;
 use crate::circuit::descriptor::MAX_SEQUENCES;
 use crate::circuit::lists::ListsError;
@@ -25,7 +25,7 @@ use crate::circuit::{PublicInput, Sequence};
 use crate::field::{QM31, RoundPoly};
 use crate::transcript::Digest;
 
-pub use super::earlier_formats::released::*;
+pub use super::ungrouped::released::*;
 
 pub(super) const MAGIC: [u8; 4] = *b"OBKP";
 /// The first bytes of a compressed proof, which `obelysk-gates` reads.
@@ -110,7 +110,6 @@ impl Header {
     ///
     /// # Errors
     /// [`ListsError`] if its padding or its choices are malformed.
-    #[doc(hidden)]
     pub fn unpadded(&self) -> Result<Self, ListsError> {
         let input = crate::circuit::padded::unpadded(&self.input())?.into_owned();
         Ok(Self {

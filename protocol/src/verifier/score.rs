@@ -62,7 +62,6 @@ impl CompletionScore {
     ///
     /// # Errors
     /// [`ListsError`] if the lists do not fit the model.
-    #[doc(hidden)]
     pub fn of_answer(descriptor: &Descriptor, answer: &Answer) -> Result<Vec<Self>, ListsError> {
         let sequence = answer.sequence();
         let completion = (&sequence, &answer.ids()[sequence.prompt as usize..]);

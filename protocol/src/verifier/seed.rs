@@ -7,7 +7,7 @@ use super::cache::VerifierCache;
 use super::continued::{CONTINUED_PROOF_VERSION, Link};
 use super::error::VerifyError;
 use super::proof::Header;
-use super::registration::Registration;
+use super::registered::Registered;
 use super::statement::{LazyStatement, StatementView, check_input};
 use super::stretching;
 use crate::PROTOCOL_VERSION;
@@ -22,7 +22,7 @@ use crate::transcript::{Digest, HashSuite, Machine, Seed, Transcript};
 /// [`VerifyError`] if the header's version, suite, model id, input or counts do not match the
 /// model, or the seed's grinding nonce is invalid.
 pub fn open_statement<S: HashSuite>(
-    model: &Registration<'_>,
+    model: &Registered,
     header: &Header,
 ) -> Result<(LazyStatement, Transcript<S>, Seed), VerifyError> {
     open_statement_with(model, header, None, None)
@@ -31,7 +31,7 @@ pub fn open_statement<S: HashSuite>(
 /// Like [`open_statement`], with an optional cache, which the statement goes on using. A link of a
 /// continued proof has the rest of its statement in `link`.
 pub(super) fn open_statement_with<S: HashSuite>(
-    model: &Registration<'_>,
+    model: &Registered,
     header: &Header,
     link: Option<Link>,
     cache: Option<&VerifierCache>,
@@ -81,15 +81,13 @@ pub(super) fn open_statement_with<S: HashSuite>(
     if input.hidden_tokens() > 0 {
         // Validate the input first, so that a model without hidden weights reports an id outside
         // the vocabulary instead of a missing root.
-        check_input(model.descriptor, &input)?;
+        check_input(&model.descriptor, &input)?;
     }
     // Hidden tokens add one root, the commitment to their text.
     let root_count = model.value_root_count(model.segments(&input)) + input.text_values();
     check_count("roots", header.roots.len(), root_count)?;
-    for (group, &values) in model.groups.iter().zip(&header.roots) {
-        if let Some(weights) = group.weight_root {
-            model.check_roots(weights, values)?;
-        }
+    for (weights, &values) in model.group_roots().into_iter().zip(&header.roots) {
+        model.check_roots(weights, values)?;
     }
     let text = Text {
         input: &input,
@@ -104,7 +102,7 @@ pub(super) fn open_statement_with<S: HashSuite>(
         LazyStatement::with_link(model, input, link, header.mode, model_id)?.with_cache(cache);
     let output = output_words(&statement.input);
     let commitments = Commitments::new(&header.ids, &output, &header.roots, header.seed_nonce);
-    let mut transcript = Transcript::from_state(state).with_stretching(model.params.is_stretched);
+    let mut transcript = Transcript::from_state(state).with_stretching(model.security.is_stretched);
     let seed = commitments.absorb(&mut transcript, model, &statement)?;
     Ok((statement, transcript, seed))
 }
@@ -147,7 +145,7 @@ impl<'a, M: Machine> Commitments<'a, M> {
     pub fn seed<S: HashSuite>(
         self,
         machine: M,
-        model: &Registration<'_>,
+        model: &Registered,
         statement: &LazyStatement,
     ) -> Result<Seed<M::Digest>, VerifyError> {
         let start =
@@ -160,7 +158,7 @@ impl<'a, M: Machine> Commitments<'a, M> {
     fn absorb(
         self,
         transcript: &mut Transcript<M>,
-        model: &Registration<'_>,
+        model: &Registered,
         statement: &LazyStatement,
     ) -> Result<Seed<M::Digest>, VerifyError> {
         // seed = H(registration, statement, roots, nonce). Every challenge derives from it, so the
@@ -183,7 +181,7 @@ impl<'a, M: Machine> Commitments<'a, M> {
 /// Returns the main transcript after it has absorbed the statement.
 #[must_use]
 pub fn main_transcript<S: HashSuite>(
-    model: &Registration<'_>,
+    model: &Registered,
     statement: &impl StatementView,
 ) -> Transcript<S> {
     let mut transcript = input_transcript(model, statement);
@@ -191,7 +189,7 @@ pub fn main_transcript<S: HashSuite>(
     if let Some(link) = statement.link() {
         link.absorb(&mut transcript);
     }
-    transcript.with_stretching(model.params.is_stretched)
+    transcript.with_stretching(model.security.is_stretched)
 }
 
 /// Returns the claimed output as it is absorbed: in two's complement, the low half of each value first.
@@ -204,16 +202,13 @@ pub fn output_words(input: &PublicInput) -> Vec<u32> {
 /// Returns a digest of the statement without the claimed output, which is unknown until the model
 /// has run. [`crate::masks::Key::job`] takes this digest.
 #[must_use]
-pub fn input_digest<S: HashSuite>(
-    model: &Registration<'_>,
-    statement: &impl StatementView,
-) -> Digest {
+pub fn input_digest<S: HashSuite>(model: &Registered, statement: &impl StatementView) -> Digest {
     input_transcript::<S>(model, statement).digest()
 }
 
 /// Returns the main transcript just before it absorbs the claimed output.
 fn input_transcript<S: HashSuite>(
-    model: &Registration<'_>,
+    model: &Registered,
     statement: &impl StatementView,
 ) -> Transcript<S> {
     let mut transcript =
@@ -233,7 +228,7 @@ pub(super) struct RegistrationHashes {
 
 impl RegistrationHashes {
     pub fn new<S: HashSuite>(registration: &[u8], mode: u8) -> Self {
-        let model_id = Registration::id_from_bytes::<S>(registration);
+        let model_id = Registered::id_from_bytes::<S>(registration);
         let state = *registration_transcript::<S>(registration, mode, &model_id).state();
         Self { model_id, state }
     }

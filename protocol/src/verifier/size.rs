@@ -11,7 +11,6 @@ use super::groups::{Group, round_values, span_circuit};
 use super::opening::{FRESH_ROWS, OpeningParams, STEP, row_vars};
 use super::params::{SALT_SYMBOLS, TAIL_LOG};
 use super::registered::{Registered, SecurityParams};
-use super::registration::Registration;
 use super::statement::StatementView;
 use super::{boundary, segment};
 use crate::circuit::descriptor::Descriptor;
@@ -236,7 +235,7 @@ impl LinkSize {
     }
 }
 
-fn header_bytes(model: &Registration<'_>, input: &PublicInput) -> usize {
+fn header_bytes(model: &Registered, input: &PublicInput) -> usize {
     // The magic, the version, the suite, the mode, the model id, five counts and the seed's nonce.
     const FIXED: usize = 4 + 4 + 2 + DIGEST + 5 * COUNT + NONCE;
     let sequence_words = input.sequences.iter().flat_map(circuit::Sequence::words);
@@ -257,7 +256,7 @@ pub fn expected_bytes(
     statement: &impl StatementView,
 ) -> Result<u64, VerifyError> {
     let groups: u64 = expected_group_bytes(model, statement)?.iter().sum();
-    Ok(header_bytes(&model.into(), statement.input()) as u64 + groups)
+    Ok(header_bytes(model, statement.input()) as u64 + groups)
 }
 
 /// Like [`expected_bytes`], for each group, without the values of its boundaries.
@@ -276,7 +275,6 @@ pub fn expected_group_bytes(
 ///
 /// # Errors
 /// As [`expected_bytes`].
-#[doc(hidden)]
 pub fn largest_group_bytes(
     model: &Registered,
     statement: &impl StatementView,
@@ -289,8 +287,7 @@ fn group_bytes(
     statement: &impl StatementView,
     index_log: fn(&IndexedScores) -> u8,
 ) -> Result<Vec<u64>, VerifyError> {
-    let registration = Registration::from(model);
-    let params = registration.opening();
+    let params = model.opening();
     params
         .validate()
         .map_err(|error| VerifyError::Opening(error.to_string()))?;
@@ -304,21 +301,17 @@ fn group_bytes(
                 repeats_weights: segments.first_pass(span.start) < span.start,
                 ..SegmentSize::of(&circuit)
             });
-            link.add_states(&StateOracle::of_span(
-                &registration,
-                statement,
-                span.clone(),
-            ));
-            if let Some(scores) = indexed_scores(&registration, statement, span, &circuit)? {
+            link.add_states(&StateOracle::of_span(model, statement, span.clone()));
+            if let Some(scores) = indexed_scores(model, statement, span, &circuit)? {
                 link.add_histogram(&params, &scores, index_log(&scores));
             }
         }
-        Ok(match registration.earlier_format() {
+        Ok(match model.ungrouped() {
             None => body_bytes(&params, &spans) + link.bytes(&params),
             Some(format) => format.body_bytes(&params, &spans, statement.mode()),
         } as u64)
     };
-    registration
+    model
         .layout_of(statement.text())
         .groups()
         .iter()

@@ -9,15 +9,14 @@ use super::opening::{
 };
 use super::plan::item_count;
 use super::proof::opening_shape;
-use super::registration::Registration;
+use super::registered::Registered;
 use crate::circuit::Segments;
 use crate::circuit::continued::Text;
 use crate::circuit::segment::Circuit;
 use crate::circuit::table::MAX_TUPLE;
 use crate::field::P;
 
-pub use super::adapters::{aggregated_budget, aggregated_budget_for};
-pub use super::earlier_formats::budget;
+pub use super::ungrouped::budget;
 
 /// The soundness error of one challenge (or kind of challenge), in one segment or in the aggregated
 /// opening.
@@ -40,7 +39,7 @@ pub const JOINT: &str = "all segments";
 /// Lists every challenge in a span's fork. `lookup_grinding` is the number of grinding bits that it
 /// costs to redraw the first of them.
 pub(super) fn span_budget(
-    model: &Registration<'_>,
+    model: &Registered,
     circuit: &Circuit,
     lookup_grinding: u32,
 ) -> Vec<Entry> {
@@ -52,14 +51,14 @@ pub(super) fn span_budget(
 
 /// Like [`span_budget`], for a fork that ends with the challenges that `opening` lists.
 pub(super) fn fork_budget(
-    model: &Registration<'_>,
+    model: &Registered,
     circuit: &Circuit,
     lookup_grinding: u32,
     opening: impl FnOnce(&OpeningShape) -> Vec<(String, f64, u32)>,
 ) -> Vec<Entry> {
     let log_q = 4.0 * f64::from(P).log2();
     let mut entries = Vec::new();
-    let seed_bits = model.params.seed_grinding_for(circuit);
+    let seed_bits = model.security.seed_grinding_for(circuit);
     let mut add_entry = |challenge: String, bits: f64, grinding: u32| {
         entries.push(Entry {
             segment: circuit.name.clone(),
@@ -91,7 +90,7 @@ pub(super) fn fork_budget(
         log_q - (boundary_vars.max(1) as f64).log2(),
         seed_bits,
     );
-    if model.params.is_stretched {
+    if model.security.is_stretched {
         for (name, bits, grinding) in stretched_bits(&model.opening()) {
             add_entry(name, bits, grinding);
         }
@@ -151,21 +150,21 @@ pub(super) fn lookup_bits(circuit: &Circuit) -> f64 {
 /// Lists every challenge of a group's opening, in a proof with these segments. It counts the
 /// oracles of the whole proof, which bounds the error of any group's opening.
 #[must_use]
-pub fn opening_budget(model: &Registration<'_>, segments: Segments) -> Vec<Entry> {
+pub fn opening_budget(model: &Registered, segments: Segments) -> Vec<Entry> {
     opening_budget_with(model, segments, 0)
 }
 
 /// Like [`opening_budget`], also for a link of a continued proof, in which each layer adds at most
 /// three oracles. Their row challenges and their γ are stronger than θ.
-pub(super) fn opening_budget_of(model: &Registration<'_>, text: Text<'_>) -> Vec<Entry> {
+pub(super) fn opening_budget_of(model: &Registered, text: Text<'_>) -> Vec<Entry> {
     let states = 3 * model.descriptor.layer_count() * usize::from(text.prefix.is_some());
     opening_budget_with(model, model.segments(text.input), states)
 }
 
-fn opening_budget_with(model: &Registration<'_>, segments: Segments, states: usize) -> Vec<Entry> {
+fn opening_budget_with(model: &Registered, segments: Segments, states: usize) -> Vec<Entry> {
     // Committed function tables add at most one oracle per segment.
-    let registered_segments = model.weight_roots.len();
-    let weight_oracles = model.weight_roots.iter().flatten().count();
+    let registered_segments = model.segment_roots().len();
+    let weight_oracles = model.segment_roots().iter().flatten().count();
     let value_and_table_oracles = registered_segments * (1 + usize::from(model.tables.is_some()));
     let later_passes = model.descriptor.layer_count() * (segments.passes() - 1);
     let oracles = value_and_table_oracles + weight_oracles + 2 * later_passes + states;
@@ -175,7 +174,7 @@ fn opening_budget_with(model: &Registration<'_>, segments: Segments, states: usi
         bits,
         grinding,
     };
-    let challenges = if model.params.is_stretched {
+    let challenges = if model.security.is_stretched {
         stretched_bits(&model.opening())
     } else if model.epoch.is_some() {
         masked_all_bits(&model.opening(), registered_segments, oracles)

@@ -15,7 +15,7 @@ use super::opening::{
 };
 use super::plan::ColumnClaims;
 use super::points::Points;
-use super::registration::Registration;
+use super::registered::Registered;
 use super::segment::{self, ClaimsOn, OpeningClaims, TileClaim, registered_rows};
 use super::statement::{LazyStatement, StatementView};
 use super::statement_data::StatementData;
@@ -37,7 +37,7 @@ pub struct VerifiedFork {
 
 /// A span, and the public values against which it is verified.
 pub(super) struct SpanInstance<'a, M: Machine> {
-    pub model: &'a Registration<'a>,
+    pub model: &'a Registered,
     pub statement: &'a LazyStatement,
     pub seeds: ForkSeeds<M::Digest>,
     pub segment: SegmentInstance<'a, M::Digest>,
@@ -67,7 +67,7 @@ pub(super) fn verify_span<M: Machine>(
     } = *span;
     let circuit = segment.circuit;
     let mut transcript = segment_fork::<M>(&seeds.start, statement, segment.index)
-        .with_stretching(model.params.is_stretched);
+        .with_stretching(model.security.is_stretched);
     let input = input_for_span::<M>(
         model,
         statement,
@@ -76,7 +76,7 @@ pub(super) fn verify_span<M: Machine>(
         circuit,
         span.boundaries,
     );
-    let masks = StatementMasks::for_circuit(circuit, model.descriptor, statement.text())?;
+    let masks = StatementMasks::for_circuit(circuit, &model.descriptor, statement.text())?;
     let data = span.wires.unwrap_or(&masks);
     let mut histogram_leaf = None;
     let mut verify_scores = |transcript: &mut _, points: &Points<_>, claims: &[_]| {
@@ -92,7 +92,7 @@ pub(super) fn verify_span<M: Machine>(
             let reason = "the model's rows are too short for a histogram of this size";
             return Err(VerifyError::Malformed(reason.to_owned()));
         }
-        let bits = model.params.seed_grinding_for(circuit);
+        let bits = model.security.seed_grinding_for(circuit);
         let left = histogram::verify::<M>(transcript, scores, points, claims, proof, bits)?;
         histogram_leaf = Some((proof.oracle, left.histogram));
         Ok(left.indices)
@@ -144,7 +144,7 @@ pub(super) fn check_no_pads(pads: Option<&PadsProof>) -> Result<(), VerifyError>
 /// # Errors
 /// [`VerifyError::Input`] unless the registration matches the circuit and the fork.
 pub fn checked_oracles<M: Machine>(
-    model: &Registration<'_>,
+    model: &Registered,
     statement: &impl StatementView,
     transcript: &Transcript<M>,
     instance: SegmentInstance<'_, M::Digest>,
@@ -171,7 +171,7 @@ pub fn checked_oracles<M: Machine>(
 }
 
 /// Returns the initial transcript of a segment's fork. `start` is the seed or, in mode 0 after the
-/// first segment, the result of [`super::earlier_formats::next_start`]. For a stretched registration, the
+/// first segment, the result of [`super::ungrouped::next_start`]. For a stretched registration, the
 /// caller must add [`Transcript::with_stretching`].
 #[must_use]
 pub fn segment_fork<M: Machine>(
@@ -194,7 +194,7 @@ pub fn segment_fork<M: Machine>(
 /// [index in the registration](crate::circuit::Segments::registered).
 #[must_use]
 pub fn oracle_claims<F>(
-    model: &Registration<'_>,
+    model: &Registered,
     circuit: &Circuit,
     index: usize,
     root: Digest,
@@ -205,7 +205,7 @@ pub fn oracle_claims<F>(
 
 /// Like [`oracle_claims`]. `constant` gives a registered root the type of `root`.
 fn claims_under<F, E, D>(
-    model: &Registration<'_>,
+    model: &Registered,
     circuit: &Circuit,
     index: usize,
     root: D,
@@ -249,7 +249,7 @@ fn claims_under<F, E, D>(
 
 /// Checks that a segment has a registered root if and only if it has weight matrices.
 pub(super) fn check_registered(
-    model: &Registration<'_>,
+    model: &Registered,
     index: usize,
     circuit: &Circuit,
 ) -> Result<(), VerifyError> {

@@ -10,15 +10,13 @@ use super::error::VerifyError;
 use super::groups::SpanCircuit;
 use super::mode::Mode;
 use super::registered::Registered;
-use super::registration::Registration;
-use super::{earlier_formats, hiding, stretching};
+use super::{hiding, stretching, ungrouped};
 use crate::circuit::attention::ExpTables;
 use crate::circuit::continued::Text;
 use crate::circuit::descriptor::{DeltaRule, Descriptor, MAX_SEQUENCES};
 use crate::circuit::functions::{FunctionLayout, for_opening};
 use crate::circuit::input::HIDDEN_ID;
-use crate::circuit::lists::MaskStorage;
-use crate::circuit::lists::{self, ListsError};
+use crate::circuit::lists::{self, ListsError, MaskStorage};
 use crate::circuit::padded::PADDED_FORMAT;
 use crate::circuit::segment::Circuit;
 use crate::circuit::short_block::ShortTables;
@@ -27,8 +25,6 @@ use crate::transcript::{Digest, HashSuite};
 use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
-
-pub use super::adapters::{Statement, check_suite};
 
 /// The only mode of a continued proof.
 const LINK_MODE: u8 = Mode::Aggregated as u8;
@@ -54,13 +50,11 @@ pub trait StatementView {
     }
 
     /// Returns the rest of the statement, if it is that of a link of a continued proof.
-    #[doc(hidden)]
     fn link(&self) -> Option<&Link> {
         None
     }
 
     /// Returns the input, with what precedes it.
-    #[doc(hidden)]
     fn text(&self) -> Text<'_> {
         Text {
             input: self.input(),
@@ -94,8 +88,8 @@ impl LazyStatement {
     ///
     /// # Errors
     /// [`VerifyError::Input`], [`VerifyError::Statement`] for another suite or an unknown mode.
-    pub fn checked<S: HashSuite>(
-        model: &Registration<'_>,
+    pub fn new<S: HashSuite>(
+        model: &Registered,
         input: PublicInput,
         mode: u8,
     ) -> Result<Self, VerifyError> {
@@ -103,9 +97,21 @@ impl LazyStatement {
         Self::with_model_id(model, input, mode, model.model_id::<S>())
     }
 
-    /// Like [`Self::checked`], with a precomputed model id.
+    /// Like [`Self::new`], under the suite that the model is registered for.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn for_registered_suite(
+        model: &Registered,
+        input: PublicInput,
+        mode: u8,
+    ) -> Result<Self, VerifyError> {
+        Self::with_model_id(model, input, mode, model.id())
+    }
+
+    /// Like [`Self::new`], with a precomputed model id.
     pub(super) fn with_model_id(
-        model: &Registration<'_>,
+        model: &Registered,
         input: PublicInput,
         mode: u8,
         model_id: Digest,
@@ -113,13 +119,12 @@ impl LazyStatement {
         Self::with_link(model, input, None, mode, model_id)
     }
 
-    /// Like [`Self::checked`], for a link of a continued proof.
+    /// Like [`Self::new`], for a link of a continued proof.
     ///
     /// # Errors
     /// [`VerifyError::Input`], also if the link does not continue its parent.
-    #[doc(hidden)]
     pub fn for_link(
-        model: &Registration<'_>,
+        model: &Registered,
         input: PublicInput,
         link: Link,
     ) -> Result<Self, VerifyError> {
@@ -127,7 +132,7 @@ impl LazyStatement {
     }
 
     pub(super) fn with_link(
-        model: &Registration<'_>,
+        model: &Registered,
         input: PublicInput,
         link: Option<Link>,
         mode: u8,
@@ -153,10 +158,10 @@ impl LazyStatement {
             lists::check_registration(model, needs_format_4)?;
         }
         stretching::check_supported(model)?;
-        earlier_formats::check_stretched(model, mode)?;
-        check_text(model.descriptor, text)?;
+        ungrouped::check_stretched(model, mode)?;
+        check_text(&model.descriptor, text)?;
         check_token_count(&input, model.max_tokens())?;
-        check_output(model.descriptor, text)?;
+        check_output(&model.descriptor, text)?;
         if input.hidden_tokens() > 0 && model.epoch.is_none() {
             return Err(VerifyError::Input(
                 "the statement hides tokens, but this model's proofs send values in cleartext: \
@@ -199,7 +204,7 @@ impl LazyStatement {
     /// [`VerifyError::Input`] for a segment that the model does not have, [`VerifyError::Circuit`].
     pub fn segment_circuit(
         &self,
-        model: &Registration<'_>,
+        model: &Registered,
         index: usize,
     ) -> Result<Circuit, VerifyError> {
         self.build_segment(model, index, MaskStorage::Circuit)
@@ -207,7 +212,7 @@ impl LazyStatement {
 
     pub(super) fn build_segment(
         &self,
-        model: &Registration<'_>,
+        model: &Registered,
         index: usize,
         masks: MaskStorage,
     ) -> Result<Circuit, VerifyError> {
@@ -217,7 +222,7 @@ impl LazyStatement {
         }
         let form = model.layer_form_of(self.text());
         let circuit = circuit::build_with_storage(
-            model.descriptor,
+            &model.descriptor,
             &self.exp_tables,
             self.text(),
             index,
@@ -231,7 +236,7 @@ impl LazyStatement {
         } else {
             circuit
         };
-        earlier_formats::check_sequential(model, self.mode, &circuit)?;
+        ungrouped::check_sequential(model, self.mode, &circuit)?;
         let functions = self.function_layout(model)?;
         Ok(hiding::add_mask_column(
             model,
@@ -248,7 +253,7 @@ impl LazyStatement {
     /// As [`Self::segment_circuit`].
     pub fn span_circuit(
         &self,
-        model: &Registration<'_>,
+        model: &Registered,
         span: Range<usize>,
     ) -> Result<Circuit, VerifyError> {
         SpanCircuit::merged(model, self, span, MaskStorage::Circuit).map(|span| span.circuit)
@@ -258,10 +263,9 @@ impl LazyStatement {
     ///
     /// # Errors
     /// As [`Self::segment_circuit`].
-    #[doc(hidden)]
     pub fn verified_circuit(
         &self,
-        model: &Registration<'_>,
+        model: &Registered,
         span: &Range<usize>,
     ) -> Result<Circuit, VerifyError> {
         SpanCircuit::build(model, self, span).map(|span| span.circuit)
@@ -270,7 +274,7 @@ impl LazyStatement {
     /// Returns the circuit of a span for the verifier, from the cache if there is one.
     pub(super) fn cached_span(
         &self,
-        model: &Registration<'_>,
+        model: &Registered,
         span: &Range<usize>,
     ) -> Result<Arc<SpanCircuit>, VerifyError> {
         match &self.cache {
@@ -283,14 +287,14 @@ impl LazyStatement {
     /// small instance of every circuit of the model.
     fn function_layout(
         &self,
-        model: &Registration<'_>,
+        model: &Registered,
     ) -> Result<Option<Arc<FunctionLayout>>, VerifyError> {
         let cached = self.function_layout.get().cloned();
         if model.tables.is_none() || cached.is_some() {
             return Ok(cached);
         }
         let layout = Arc::new(FunctionLayout::of_model(
-            model.descriptor,
+            &model.descriptor,
             &self.exp_tables,
         )?);
         Ok(Some(self.function_layout.get_or_init(|| layout).clone()))
@@ -311,7 +315,7 @@ impl StatementView for LazyStatement {
     }
 
     fn circuit(&self, model: &Registered, index: usize) -> Result<Cow<'_, Circuit>, VerifyError> {
-        self.segment_circuit(&model.into(), index).map(Cow::Owned)
+        self.segment_circuit(model, index).map(Cow::Owned)
     }
 
     fn link(&self) -> Option<&Link> {
@@ -319,7 +323,85 @@ impl StatementView for LazyStatement {
     }
 }
 
-pub(super) fn missing_segment_error(index: usize, segments: usize) -> VerifyError {
+/// The statement of one proof with all its circuits.
+#[derive(Debug)]
+pub struct Statement {
+    /// Public input and claimed output.
+    pub input: PublicInput,
+    /// One circuit per segment.
+    pub circuits: Vec<Circuit>,
+    /// Weight-binding mode.
+    pub mode: u8,
+    /// Model id.
+    pub model_id: Digest,
+}
+
+impl Statement {
+    /// Checks the public input against the model and builds the circuits.
+    ///
+    /// # Errors
+    /// [`VerifyError::Input`], [`VerifyError::Statement`] for an unknown mode,
+    /// [`VerifyError::Circuit`].
+    pub fn new<S: HashSuite>(
+        model: &Registered,
+        input: PublicInput,
+        mode: u8,
+    ) -> Result<Self, VerifyError> {
+        Self::build_all(model, LazyStatement::new::<S>(model, input, mode)?)
+    }
+
+    /// Like [`Self::new`], under the suite that the model is registered for.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn for_registered_suite(
+        model: &Registered,
+        input: PublicInput,
+        mode: u8,
+    ) -> Result<Self, VerifyError> {
+        Self::build_all(
+            model,
+            LazyStatement::for_registered_suite(model, input, mode)?,
+        )
+    }
+
+    fn build_all(model: &Registered, lazy: LazyStatement) -> Result<Self, VerifyError> {
+        let mode = lazy.mode as u8;
+        let build = |index| lazy.circuit(model, index).map(Cow::into_owned);
+        let circuits = (0..model.segments(&lazy.input).count())
+            .map(build)
+            .collect::<Result<_, _>>()?;
+        Ok(Self {
+            input: lazy.input,
+            circuits,
+            mode,
+            model_id: lazy.model_id,
+        })
+    }
+}
+
+impl StatementView for Statement {
+    fn input(&self) -> &PublicInput {
+        &self.input
+    }
+
+    fn mode(&self) -> u8 {
+        self.mode
+    }
+
+    fn model_id(&self) -> &Digest {
+        &self.model_id
+    }
+
+    fn circuit(&self, _: &Registered, index: usize) -> Result<Cow<'_, Circuit>, VerifyError> {
+        self.circuits
+            .get(index)
+            .map(Cow::Borrowed)
+            .ok_or_else(|| missing_segment_error(index, self.circuits.len()))
+    }
+}
+
+fn missing_segment_error(index: usize, segments: usize) -> VerifyError {
     VerifyError::Input(format!(
         "no segment {index} in a model of {segments} segments"
     ))
@@ -339,7 +421,6 @@ pub fn check_input(decoder: &Descriptor, input: &PublicInput) -> Result<(), Veri
 ///
 /// # Errors
 /// As [`check_input`].
-#[doc(hidden)]
 pub fn check_text(decoder: &Descriptor, text: Text<'_>) -> Result<(), VerifyError> {
     let input = text.input;
     let reject = |reason: String| Err(VerifyError::Input(reason));

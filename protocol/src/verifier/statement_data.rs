@@ -19,7 +19,6 @@ pub trait StatementData<E: Element> {
     }
 
     /// Returns the value of a whole selection: the sum of `eq(rho_t, t) eq(y, k)` over its entries.
-    #[doc(hidden)]
     fn selection(&self, _selection: usize, _rho_t: &[E], _y: &[E]) -> Option<E> {
         None
     }
@@ -47,7 +46,6 @@ pub trait StatementData<E: Element> {
     }
 
     /// Evaluates a column that refers to the bounds of the head's bounded rows at `z`.
-    #[doc(hidden)]
     fn bounds(&self, _: &Circuit, _: &LogitNoise, _z: &[E]) -> Option<Result<E, VerifyError>> {
         None
     }

@@ -5,10 +5,9 @@
 //! grinding before its seed grows with the statement's lookups. Proofs keep their format.
 
 use super::error::VerifyError;
-use super::groups::SpanCircuit;
+use super::groups::{SpanCircuit, span_circuit};
 use super::opening::{MAX_POW, OpeningParams};
-use super::params::ProofParams;
-use super::registration::Registration;
+use super::registered::{Registered, SecurityParams};
 use super::statement::{LazyStatement, StatementView};
 use crate::circuit::continued::Text;
 use crate::circuit::lists::MaskStorage;
@@ -17,14 +16,11 @@ use crate::transcript::{Machine, Transcript};
 use std::borrow::Cow;
 use std::ops::Range;
 
-#[doc(hidden)]
-pub use super::adapters::seed_grinding;
-
 /// Smaller lookup trees are ground like one of this depth, because the seed also protects the
 /// boundary points.
 const MIN_TREE_LOG: usize = 8;
 
-impl ProofParams {
+impl SecurityParams {
     /// Returns the grinding bits that a segment with this circuit requires before the seed.
     #[must_use]
     pub fn seed_grinding_for(&self, circuit: &Circuit) -> u32 {
@@ -58,7 +54,7 @@ impl OpeningParams {
 ///
 /// # Errors
 /// As [`LazyStatement::segment_circuit`].
-pub fn seed_bits(model: &Registration<'_>, statement: &LazyStatement) -> Result<u32, VerifyError> {
+pub fn seed_bits(model: &Registered, statement: &LazyStatement) -> Result<u32, VerifyError> {
     let circuit = |span| {
         let built = SpanCircuit::merged(model, statement, span, MaskStorage::Statement)?;
         Ok(Cow::Owned(built.circuit))
@@ -66,26 +62,39 @@ pub fn seed_bits(model: &Registration<'_>, statement: &LazyStatement) -> Result<
     seed_bits_with(model, statement.text(), circuit)
 }
 
+/// Like [`seed_bits`], from the circuits that a prover's statement may hold already.
+///
+/// # Errors
+/// As [`StatementView::circuit`].
+pub fn seed_grinding(
+    model: &Registered,
+    statement: &impl StatementView,
+) -> Result<u32, VerifyError> {
+    seed_bits_with(model, statement.text(), |span| {
+        span_circuit(model, statement, span)
+    })
+}
+
 /// Like [`seed_bits`], with a function that returns each span's circuit.
-pub(super) fn seed_bits_with<'a>(
-    model: &Registration<'_>,
+fn seed_bits_with<'a>(
+    model: &Registered,
     text: Text<'_>,
     circuit: impl Fn(Range<usize>) -> Result<Cow<'a, Circuit>, VerifyError>,
 ) -> Result<u32, VerifyError> {
-    if !model.params.is_stretched {
-        return Ok(u32::from(model.params.g_seed));
+    if !model.security.is_stretched {
+        return Ok(u32::from(model.security.g_seed));
     }
     model
         .layout_of(text)
         .spans()
         .try_fold(0, |bits: u32, span| {
-            Ok(bits.max(model.params.seed_grinding_for(&*circuit(span)?)))
+            Ok(bits.max(model.security.seed_grinding_for(&*circuit(span)?)))
         })
 }
 
 /// Rejects a stretched registration for a contract.
-pub(super) fn check_supported(model: &Registration<'_>) -> Result<(), VerifyError> {
-    if !model.params.is_stretched || model.tables.is_none() {
+pub(super) fn check_supported(model: &Registered) -> Result<(), VerifyError> {
+    if !model.security.is_stretched || model.tables.is_none() {
         return Ok(());
     }
     Err(VerifyError::Input(
@@ -97,10 +106,10 @@ pub(super) fn check_supported(model: &Registration<'_>) -> Result<(), VerifyErro
 /// Rejects a caller's transcript that does not stretch as the registration demands, because the
 /// budget would then overstate the proof's security.
 pub(super) fn check_transcript<M: Machine>(
-    model: &Registration<'_>,
+    model: &Registered,
     transcript: &Transcript<M>,
 ) -> Result<(), VerifyError> {
-    if transcript.is_stretched() == model.params.is_stretched {
+    if transcript.is_stretched() == model.security.is_stretched {
         return Ok(());
     }
     Err(VerifyError::Input(

@@ -11,12 +11,11 @@ use super::error::VerifyError;
 use super::hiding::boundary_pad_weight;
 use super::proof::Header;
 use super::registered::Registered;
-use super::registration::Registration;
 use super::seed::open_statement;
 use super::statement::{StatementView, check_input};
 use super::verdict::verify_proof;
 use crate::circuit::input::HIDDEN_ID;
-use crate::circuit::{PublicInput, segment_count};
+use crate::circuit::{PublicInput, Segments, segment_count};
 use crate::field::{QM31, ZERO, eq_vector, signed_ext};
 use crate::masks::{Key, Stream};
 use crate::transcript::{Blake2s, Digest, HashSuite, Seed};
@@ -125,8 +124,7 @@ pub fn text_boundary_value<S: HashSuite>(
     ids: impl IntoIterator<Item = i64>,
     pad: QM31,
 ) -> QM31 {
-    let model = &Registration::from(model);
-    let last_boundary = segment_count(model.descriptor) - 1;
+    let last_boundary = segment_count(&model.descriptor) - 1;
     let weights = eq_vector(&boundary_point::<S>(seed, statement, model, last_boundary));
     let value = ids
         .into_iter()
@@ -176,10 +174,12 @@ pub fn open(
     header: &Header,
     opening: &TextOpening,
 ) -> Result<Vec<u32>, VerifyError> {
-    if header.roots.get(model.value_root_count()) != Some(&opening.root()) {
+    // The text's root follows those of the values. Hidden weights have no passes.
+    let value_roots = model.value_root_count(Segments::new(&model.descriptor, 1));
+    if header.roots.get(value_roots) != Some(&opening.root()) {
         return Err(VerifyError::TextOpening);
     }
-    let (statement, _, seed) = open_statement::<Blake2s>(&model.into(), header)?;
+    let (statement, _, seed) = open_statement::<Blake2s>(model, header)?;
     let input = opening.fill(model, &statement.input)?;
     let value = text_boundary_value::<Blake2s>(
         model,

@@ -8,15 +8,14 @@ use super::aggregate::{Accepted, check_proof};
 use super::bytes::Reader;
 use super::cache::VerifierCache;
 use super::continued::{Checkpoint, LinkHeader, VerifiedChain, is_continued, verify_chain};
-pub use super::earlier_formats::former_registration;
 use super::error::VerifyError;
 use super::proof::{COMPRESSED_MAGIC, Header};
 use super::registered::Registered;
-use super::registration::Registration;
 use super::score::CompletionScore;
 use super::statement::LazyStatement;
 use super::text::{self, TextOpening};
 use super::tolerance::Tolerance;
+pub use super::ungrouped::former_registration;
 use crate::circuit::decoding::Decoding;
 use crate::circuit::input::HIDDEN_ID;
 use crate::circuit::lists::{self, Truncation, has_bounds, has_masks};
@@ -565,7 +564,6 @@ impl Verdict {
     }
 
     /// Marks this as the verdict on a compressed proof.
-    #[doc(hidden)]
     #[must_use]
     pub const fn with_derivation(mut self, derivation: u32) -> Self {
         self.derivation = Some(derivation);
@@ -695,7 +693,7 @@ fn verify_continued(
         inherited,
         is_masked,
     } = verify_chain(
-        &model.into(),
+        model,
         proof,
         &options.checkpoints,
         options.any_masks,
@@ -736,8 +734,7 @@ pub fn verdict_on_compressed(
         return Err(Rejection::Masked);
     }
     let input = unpadded(&input).map_err(VerifyError::from)?.into_owned();
-    let statement =
-        LazyStatement::with_model_id(&model.into(), input, header.mode, header.model_id)?;
+    let statement = LazyStatement::with_model_id(model, input, header.mode, header.model_id)?;
     let accepted = Accepted {
         security_bits,
         mode: statement.mode,
@@ -877,7 +874,6 @@ fn verify_with_registered_suite(
     proof: &[u8],
     cache: Option<&VerifierCache>,
 ) -> Result<Accepted, VerifyError> {
-    let model = &Registration::from(model);
     if model.tables.is_some() {
         check_proof::<Poseidon252>(model, proof, cache)
     } else {

@@ -40,7 +40,6 @@ macro_rules! messages {
 }
 
 messages!(
-    Hello,
     Welcome,
     Refused,
     Assign,
@@ -58,7 +57,6 @@ messages!(
     BlobSent,
     BlobStored,
     ClientHello,
-    Submit,
     JobAccepted,
     Event,
     JobDone,
@@ -103,7 +101,6 @@ messages!(
     Jobs,
     JobItemsGet,
     JobItems,
-    JobCancel,
     JobLogAfter,
     JobLog,
     PeerHello,

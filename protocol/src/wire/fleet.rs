@@ -4,7 +4,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// First message of a node. Replaces `Hello`, and also reports the machine's resources.
+/// First message of a node: its identity, resources and models, and the leases that it still holds.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct NodeHello {
     /// Human-readable name; need not be unique.

@@ -16,7 +16,6 @@ use super::{
     reason = "each variant is the struct of the same name, documented there"
 )]
 pub enum MessageId {
-    Hello = 1,
     Welcome = 2,
     Refused = 3,
     Assign = 4,
@@ -45,7 +44,6 @@ pub enum MessageId {
     BlobWhere = 29,
     BlobAt = 30,
     ClientHello = 32,
-    Submit = 33,
     JobAccepted = 34,
     Event = 35,
     JobDone = 36,
@@ -80,7 +78,6 @@ pub enum MessageId {
     Jobs = 79,
     JobItemsGet = 80,
     JobItems = 81,
-    JobCancel = 82,
     JobLogAfter = 83,
     JobLog = 84,
     ClientNew = 85,
@@ -106,8 +103,7 @@ pub enum MessageId {
 
 impl MessageId {
     /// Every id, in order.
-    pub const ALL: [Self; 86] = [
-        Self::Hello,
+    pub const ALL: [Self; 83] = [
         Self::Welcome,
         Self::Refused,
         Self::Assign,
@@ -136,7 +132,6 @@ impl MessageId {
         Self::BlobWhere,
         Self::BlobAt,
         Self::ClientHello,
-        Self::Submit,
         Self::JobAccepted,
         Self::Event,
         Self::JobDone,
@@ -171,7 +166,6 @@ impl MessageId {
         Self::Jobs,
         Self::JobItemsGet,
         Self::JobItems,
-        Self::JobCancel,
         Self::JobLogAfter,
         Self::JobLog,
         Self::ClientNew,

@@ -12,11 +12,11 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::{
     AdminDone, AdminNew, AdminsRevoke, BlobAt, BlobFetch, BlobHave, BlobOffer, BlobPart, BlobWhere,
     ClientNew, ClientRevoke, Clients, ClientsAfter, Coordinators, CoordinatorsGet, Enrol, Enrolled,
-    GiveBack, JobCancel, JobItems, JobItemsGet, JobLog, JobLogAfter, Jobs, JobsAfter, Kept,
-    KeptGet, Loading, ModelPublish, ModelWithdraw, Models, ModelsAfter, NodeDrain, NodeEvict,
-    NodeHello, Nodes, NodesAfter, PeerAdd, PeerAdded, PeerBulk, PeerHello, PeerLead, PeerMessage,
-    PeerRemove, Peers, PeersGet, Probe, Probed, Renew, Status, StatusGet, TokenMade, TokenNew,
-    TokenRevoke, Tokens, TokensAfter, Trial, TrialDone, TrialFailed, Workers, WorkersAfter,
+    GiveBack, JobItems, JobItemsGet, JobLog, JobLogAfter, Jobs, JobsAfter, Kept, KeptGet, Loading,
+    ModelPublish, ModelWithdraw, Models, ModelsAfter, NodeDrain, NodeEvict, NodeHello, Nodes,
+    NodesAfter, PeerAdd, PeerAdded, PeerBulk, PeerHello, PeerLead, PeerMessage, PeerRemove, Peers,
+    PeersGet, Probe, Probed, Renew, Status, StatusGet, TokenMade, TokenNew, TokenRevoke, Tokens,
+    TokensAfter, Trial, TrialDone, TrialFailed, Workers, WorkersAfter,
 };
 
 /// A content address of a blob: its BLAKE3 digest and its length.
@@ -41,28 +41,28 @@ impl BlobRef {
     }
 }
 
-/// The kinds of work on a segment.
+/// The kinds of work on a layer group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum WorkKind {
-    /// Runs the segment's forward pass. The result is the boundary activations.
+    /// Runs the group's forward pass. The result is the hidden state after it.
     Forward = 0,
-    /// Commits to all values of the segment. The result is a Merkle root.
+    /// Commits to all values of the group. The result has their Merkle root.
     Commit = 1,
-    /// Proves the segment under the job's challenge. The result is a proof and its sub-claims.
+    /// Proves and opens the group under the job's challenge. The result is its piece of the proof.
     Prove = 2,
-    /// Opens the commitments at the remaining sub-claims. In mode 2 it only reduces them to one row
-    /// per committed matrix.
+    /// Occurs only in the records of stored jobs.
     Open = 3,
-    /// Mode 2 only: one step of the aggregated opening of all segments. The same item runs once per
-    /// step.
+    /// Occurs only in the records of stored jobs, where its time counts as that of `Open`.
     Joint = 4,
 }
 
 impl WorkKind {
-    /// The kinds that every job goes through, in this order.
+    /// The kinds that every group goes through, in this order.
+    pub const OF_GROUP: [Self; 3] = [Self::Forward, Self::Commit, Self::Prove];
+    /// The columns of a job's report.
     pub const ALL: [Self; 4] = [Self::Forward, Self::Commit, Self::Prove, Self::Open];
-    /// [`Self::ALL`] plus the kinds that only some modes need.
+    /// Every kind that a record may have.
     pub const EVERY: [Self; 5] = [
         Self::Forward,
         Self::Commit,
@@ -96,24 +96,7 @@ impl WorkKind {
     }
 }
 
-/// First message of a node: its identity, the models it can run, and the leases it still holds from
-/// before a reconnect.
-#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
-pub struct Hello {
-    /// Human-readable name; need not be unique.
-    pub name: String,
-    /// Random value chosen by each process at start-up. Distinguishes a reconnect from a second
-    /// machine with the same certificate.
-    pub identity: [u8; 32],
-    /// CPU threads offered.
-    pub cores: u32,
-    /// Ids of the models that this node can run.
-    pub models: Vec<[u8; 32]>,
-    /// Epochs of the leases that are still running or finished without an acknowledgement.
-    pub held: Vec<u64>,
-}
-
-/// Response to [`Hello`].
+/// Response to [`NodeHello`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct Welcome {
     /// Number of this node in the cluster, stable over reconnects.
@@ -216,7 +199,7 @@ pub struct Goodbye {
     pub reason: String,
 }
 
-/// Describes the work item behind one epoch of [`Hello::held`]. The node sends one such message per
+/// Describes the work item behind one epoch of [`NodeHello::held`]. The node sends one such message per
 /// epoch after [`Welcome`], and the response is [`Resume`] or [`Cancel`]. A coordinator that did
 /// not grant the lease needs it to decide whether the result is still needed.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
@@ -280,16 +263,8 @@ pub struct ClientHello {
     pub name: String,
 }
 
-/// Submits a proving job. The specification must already be uploaded.
-#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
-pub struct Submit {
-    /// The blob that holds the job's specification.
-    pub spec: BlobRef,
-    /// Model id.
-    pub model: [u8; 32],
-}
-
-/// Idempotent form of [`Submit`]: all requests with the same key, specification and model refer to
+/// Submits a proving job, whose specification must already be uploaded.
+/// All requests with the same key, specification and model refer to
 /// one job, on any connection.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct SubmitOnce {
@@ -304,7 +279,7 @@ pub struct SubmitOnce {
     pub priority: u8,
 }
 
-/// Response to [`Submit`] and [`SubmitOnce`].
+/// Response to [`SubmitOnce`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct JobAccepted {
     /// Id of the new job.
@@ -372,7 +347,6 @@ pub struct JobFailed {
     reason = "each variant holds the struct of the same name, documented there"
 )]
 pub enum Message {
-    Hello(Hello),
     Welcome(Welcome),
     Refused(Refused),
     Assign(Assign),
@@ -390,7 +364,6 @@ pub enum Message {
     BlobSent(BlobSent),
     BlobStored(BlobStored),
     ClientHello(ClientHello),
-    Submit(Submit),
     JobAccepted(JobAccepted),
     Event(Event),
     JobDone(JobDone),
@@ -435,7 +408,6 @@ pub enum Message {
     Jobs(Jobs),
     JobItemsGet(JobItemsGet),
     JobItems(JobItems),
-    JobCancel(JobCancel),
     JobLogAfter(JobLogAfter),
     JobLog(JobLog),
     PeerHello(PeerHello),

@@ -33,12 +33,12 @@ pub use fleet::{GiveBack, Loading, NodeHello, Trial, TrialDone, TrialFailed};
 pub use header::{FrameHeader, MessageId};
 pub use message::{
     Assign, BlobGet, BlobPut, BlobRef, BlobSent, BlobStored, Cancel, ClientHello, Done, Drain,
-    Event, Failed, Goodbye, Hello, Holding, JobAccepted, JobDone, JobFailed, Message, PhaseTime,
-    Progress, Refused, ResultAck, Resume, Submit, SubmitOnce, Welcome, WorkKind,
+    Event, Failed, Goodbye, Holding, JobAccepted, JobDone, JobFailed, Message, PhaseTime, Progress,
+    Refused, ResultAck, Resume, SubmitOnce, Welcome, WorkKind,
 };
 pub use monitoring::{
-    ItemEntry, ItemPhase, JobCancel, JobEntry, JobItems, JobItemsGet, JobLog, JobLogAfter,
-    JobState, Jobs, JobsAfter, LogEntry, Status, StatusGet, WorkerEntry, Workers, WorkersAfter,
+    ItemEntry, ItemPhase, JobEntry, JobItems, JobItemsGet, JobLog, JobLogAfter, JobState, Jobs,
+    JobsAfter, LogEntry, Status, StatusGet, WorkerEntry, Workers, WorkersAfter,
 };
 pub use outline::{
     CHUNK_BYTES, CHUNK_DIGEST_BYTES, MAX_CHUNKS, Outline, OutlineBuilder, OutlineMismatch,
@@ -54,14 +54,14 @@ pub const HEADER_BYTES: usize = 16;
 /// First bytes of every frame, so that a stray peer or a lost frame boundary is noticed at once.
 pub const MAGIC: [u8; 4] = *b"OBLK";
 /// Version of the wire format, incremented on incompatible changes. The ALPN name contains it too.
-pub const WIRE_VERSION: u16 = 1;
+pub const WIRE_VERSION: u16 = 2;
 /// ALPN protocol name offered by both sides. QUIC refuses the connection when they share none.
-pub const ALPN: &[u8] = b"obelysk/1";
+pub const ALPN: &[u8] = b"obelysk/2";
 /// ALPN protocol name for machines without a certificate, which may only request to join.
-pub const ALPN_JOIN: &[u8] = b"obelysk-join/1";
+pub const ALPN_JOIN: &[u8] = b"obelysk-join/2";
 /// ALPN protocol name for connections between coordinators, which authenticate each other with
 /// certificates.
-pub const ALPN_PEER: &[u8] = b"obelysk-peer/1";
+pub const ALPN_PEER: &[u8] = b"obelysk-peer/2";
 /// Maximum size of a request from an unauthenticated peer. A certificate request for an
 /// elliptic-curve key is under 1 KiB.
 pub const MAX_ENROL_BYTES: u32 = 4096;

@@ -2,7 +2,7 @@
 //! jobs, work items and events. A job is one proof; a lease assigns one of its work items to a
 //! node, and is identified by a unique number, its epoch.
 //!
-//! All requests are read-only, except [`JobCancel`], which cancels a job.
+//! All requests are read-only.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -177,13 +177,6 @@ pub struct ItemEntry {
     pub disputed: bool,
     /// Number of failed attempts: reported failures plus nodes lost while running this item.
     pub tries: u32,
-}
-
-/// Admin request: cancels a job.
-#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
-pub struct JobCancel {
-    /// Id of the job to cancel.
-    pub job: [u8; 32],
 }
 
 /// Admin request: lists a job's log events after event `number`.

@@ -161,13 +161,6 @@ fn peer_state() -> PeerState {
 fn sample_messages() -> Vec<Message> {
     let text = || "cause; remedy".to_owned();
     vec![
-        Message::Hello(Hello {
-            name: "rack-3".to_owned(),
-            identity: ID_A,
-            cores: 64,
-            models: vec![ID_A, ID_B],
-            held: vec![5, 9],
-        }),
         Message::Welcome(Welcome {
             node: 3,
             lease_ms: 60_000,
@@ -215,10 +208,6 @@ fn sample_messages() -> Vec<Message> {
         Message::BlobStored(BlobStored { blob: blob() }),
         Message::ClientHello(ClientHello {
             name: "laptop".to_owned(),
-        }),
-        Message::Submit(Submit {
-            spec: blob(),
-            model: ID_B,
         }),
         Message::JobAccepted(JobAccepted {
             job: ID_A,
@@ -376,7 +365,6 @@ fn sample_messages() -> Vec<Message> {
         Message::JobItems(JobItems {
             items: vec![item_entry()],
         }),
-        Message::JobCancel(JobCancel { job: ID_A }),
         Message::JobLogAfter(JobLogAfter {
             job: ID_A,
             number: 8,
@@ -526,8 +514,7 @@ fn golden_lines() -> String {
     lines.concat()
 }
 
-/// A failure means that the wire format changed. Such a change needs a new message id, and both
-/// versions must be supported for one release.
+/// A failure means that the wire format changed. Such a change needs a new wire version.
 #[test]
 fn frames_have_their_golden_bytes() {
     let golden = include_str!("golden.hex");
@@ -572,7 +559,7 @@ fn header_layout_is_the_specified_one() {
         message: MessageId::Assign,
         length: 0x000a_0b0c,
     };
-    let bytes = *b"OBLK\x01\0\x04\0\x0c\x0b\x0a\0\0\0\0\0";
+    let bytes = *b"OBLK\x02\0\x04\0\x0c\x0b\x0a\0\0\0\0\0";
     assert_eq!(header.encode(), bytes);
     assert_eq!(FrameHeader::decode(&bytes), Ok(header));
     for length in 0..HEADER_BYTES {
@@ -585,10 +572,10 @@ fn header_layout_is_the_specified_one() {
 
 #[test]
 fn version_is_checked_before_other_header_fields() {
-    let frame = *b"OBLK\x02\0\xff\xff\xff\xff\xff\xff\x01\0\0\0";
+    let frame = *b"OBLK\x01\0\xff\xff\xff\xff\xff\xff\x01\0\0\0";
     assert_eq!(
         FrameHeader::decode(&frame),
-        Err(WireError::Version { theirs: 2 })
+        Err(WireError::Version { theirs: 1 })
     );
 }
 
@@ -623,16 +610,10 @@ fn lengths_must_agree_and_stay_in_bounds() {
 
 #[test]
 fn invalid_messages_are_rejected_by_sender_and_receiver() {
-    let hello = |modify: &dyn Fn(&mut Hello)| {
-        let mut message = Hello {
-            name: "n".to_owned(),
-            identity: ID_A,
-            cores: 1,
-            models: vec![ID_A, ID_B],
-            held: vec![1],
-        };
+    let hello = |modify: &dyn Fn(&mut NodeHello)| {
+        let mut message = node_hello();
         modify(&mut message);
-        Message::Hello(message)
+        Message::NodeHello(message)
     };
     let assign = |modify: &dyn Fn(&mut Assign)| {
         let spec = blob();

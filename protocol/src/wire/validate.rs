@@ -2,13 +2,13 @@
 //! duplicates. Both sender and receiver run these checks.
 
 use super::{
-    Assign, BlobRef, CHUNK_BYTES, ClientEntry, ClientNew, Coordinators, Enrol, Enrolled, Hello,
-    Holding, ItemEntry, ItemPhase, JobEntry, JobLog, JobState, KeptGet, LogEntry,
-    MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_CERTIFICATE_BYTES, MAX_CHUNKS, MAX_CORES,
-    MAX_HELD_EPOCHS, MAX_INPUTS, MAX_ITEMS, MAX_MODELS, MAX_NAME_BYTES, MAX_PAGE, MAX_PEERS,
-    MAX_PHASES, MAX_PRIORITY, MAX_RELEASE_BYTES, MAX_TEXT_BYTES, Message, NodeEntry, NodeHello,
-    NodeState, PERMILLE, PeerEntry, PeerHello, PeerLead, PeerRemove, SIGNATURE_BYTES, Trial,
-    WireError, WorkKind, WorkerEntry,
+    Assign, BlobRef, CHUNK_BYTES, ClientEntry, ClientNew, Coordinators, Enrol, Enrolled, Holding,
+    ItemEntry, ItemPhase, JobEntry, JobLog, JobState, KeptGet, LogEntry, MAX_ADDRESS_BYTES,
+    MAX_ADDRESSES, MAX_CERTIFICATE_BYTES, MAX_CHUNKS, MAX_CORES, MAX_HELD_EPOCHS, MAX_INPUTS,
+    MAX_ITEMS, MAX_MODELS, MAX_NAME_BYTES, MAX_PAGE, MAX_PEERS, MAX_PHASES, MAX_PRIORITY,
+    MAX_RELEASE_BYTES, MAX_TEXT_BYTES, Message, NodeEntry, NodeHello, NodeState, PERMILLE,
+    PeerEntry, PeerHello, PeerLead, PeerRemove, SIGNATURE_BYTES, Trial, WireError, WorkKind,
+    WorkerEntry,
 };
 
 /// The outcome of a check. The error describes the violated rule.
@@ -21,7 +21,6 @@ impl Message {
     /// [`WireError::Meaning`] naming the first rule broken.
     pub fn validate(&self) -> Result<(), WireError> {
         let outcome = match self {
-            Self::Hello(message) => check_hello(message),
             Self::Welcome(message) => require(message.lease_ms > 0, "a lease duration of zero"),
             Self::Refused(message) => check_text(&message.reason),
             Self::Assign(message) => check_assign(message),
@@ -166,7 +165,6 @@ impl Message {
             | Self::BlobSent(_)
             | Self::BlobStored(_)
             | Self::Resume(_)
-            | Self::Submit(_)
             | Self::Probe(_)
             | Self::TokensAfter(_)
             | Self::TokenRevoke(_)
@@ -180,7 +178,6 @@ impl Message {
             | Self::WorkersAfter(_)
             | Self::JobsAfter(_)
             | Self::JobItemsGet(_)
-            | Self::JobCancel(_)
             | Self::JobLogAfter(_)
             | Self::CoordinatorsGet(_)
             | Self::PeersGet(_) => Ok(()),
@@ -237,27 +234,6 @@ fn is_strictly_increasing<T: Ord>(values: &[T]) -> bool {
     values
         .windows(2)
         .all(|pair| matches!(pair, [a, b] if a < b))
-}
-
-fn check_hello(message: &Hello) -> RuleResult {
-    check_name(&message.name)?;
-    require(
-        message.cores > 0 && message.cores <= MAX_CORES,
-        "a node without cores, or with more than 4096",
-    )?;
-    require(message.models.len() <= MAX_MODELS, "too many models")?;
-    require(
-        is_strictly_increasing(&message.models),
-        "models not sorted or repeated",
-    )?;
-    require(
-        message.held.len() <= MAX_HELD_EPOCHS,
-        "too many held assignments",
-    )?;
-    require(
-        is_strictly_increasing(&message.held),
-        "held assignments not sorted or repeated",
-    )
 }
 
 fn check_node_hello(message: &NodeHello) -> RuleResult {

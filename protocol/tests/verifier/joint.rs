@@ -5,9 +5,9 @@ use crate::JOINT_CONTRACT;
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::Poseidon252;
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{read_proof, verify};
 use obelysk_protocol::verifier::merkle::MerkleError;
 use obelysk_protocol::verifier::opening::{OpeningError, TreeOpening};
+use obelysk_protocol::verifier::parsed::{read_proof, verify};
 
 #[test]
 fn function_tables_are_opened_exactly_once() {

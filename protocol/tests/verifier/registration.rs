@@ -1,7 +1,6 @@
-//! Tests the conversion of a registration's file to the type on which the verifier computes.
+//! Tests what a registration reads from its file.
 
 use crate::{ENCODER, GROUPS, HIDDEN_WEIGHTS, JOINT, JOINT_CONTRACT};
-use obelysk_protocol::verifier::Registration;
 
 #[test]
 fn a_registration_has_every_root_and_byte_of_its_file() {
@@ -13,12 +12,11 @@ fn a_registration_has_every_root_and_byte_of_its_file() {
         (GROUPS, 4),
     ] {
         let model = golden.model();
-        let registration = Registration::from(&model);
-        assert!(registration.write() == golden.registration);
-        assert_eq!(registration.proof_version(), version);
-        assert_eq!(registration.earlier_format().is_none(), version == 4);
+        assert!(model.write() == golden.registration);
+        assert_eq!(model.proof_version(), version);
+        assert_eq!(model.ungrouped().is_none(), version == 4);
         for (segment, &root) in model.segment_roots().iter().enumerate() {
-            assert_eq!(registration.weight_root(segment), root);
+            assert_eq!(model.weight_root(segment), root);
         }
     }
 }
@@ -28,5 +26,5 @@ fn a_segment_beyond_the_listed_roots_has_no_weights() {
     let mut model = GROUPS.model();
     let last = model.segment_roots().len() - 1;
     model.roots.truncate(last);
-    assert_eq!(Registration::from(&model).weight_root(last), None);
+    assert_eq!(model.weight_root(last), None);
 }

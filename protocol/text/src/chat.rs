@@ -238,7 +238,6 @@ impl Template {
     }
 
     /// Whether the source of the template, or of the one for tools, has this text.
-    #[doc(hidden)]
     #[must_use]
     pub fn has(&self, text: &str) -> bool {
         let own = self.environment.get_template(TEMPLATE_NAME);

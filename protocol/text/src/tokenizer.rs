@@ -9,13 +9,14 @@ use tokenizers::{OffsetReferential, OffsetType, Tokenizer};
 pub const SECOND_TYPE_OFFSET: u32 = 1_000_000_000;
 
 /// A token that the tokenizer finds in a text before it splits that into words.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct AddedToken {
     /// Its bytes in the text, which may spell it in another way.
     pub range: Range<usize>,
+    /// Its text in the vocabulary.
     pub name: String,
+    /// Whether it is a control token, which decoding can skip.
     pub is_special: bool,
 }
 
@@ -40,7 +41,6 @@ pub trait Tokenize {
     }
 
     /// Returns the added tokens in a text, in order.
-    #[doc(hidden)]
     fn added_tokens(&self, _text: &str) -> Vec<AddedToken> {
         Vec::new()
     }

@@ -140,9 +140,6 @@ pub enum DeviceError {
     /// GPUs cannot copy or sum over NCCL. Each of them still works.
     #[error("NCCL cannot be used, so the GPUs of a proof copy through the host: {0}")]
     Link(String),
-    /// The emulated device cannot store or interpret the kernels' PTX.
-    #[error("the emulated GPU cannot load its kernels: {0}; if that file is writable, report this")]
-    HostCompiler(String),
 }
 
 const fn remedy_for_missing_device(found: usize) -> &'static str {
@@ -216,9 +213,12 @@ pub const QUEUED_BYTES: usize = 64 << 10;
 
 /// A place in a device's memory.
 pub struct Location<'a, D: Device + ?Sized> {
-    pub(crate) device: &'a D,
-    pub(crate) memory: &'a D::Memory,
-    pub(crate) offset: usize,
+    /// The device.
+    pub device: &'a D,
+    /// One of its allocations.
+    pub memory: &'a D::Memory,
+    /// The number of bytes from the start of that allocation.
+    pub offset: usize,
 }
 
 impl<'a, D: Device + ?Sized> Location<'a, D> {
@@ -305,7 +305,6 @@ pub trait Device: Send + Sync + 'static {
     ) -> Result<(), DeviceError>;
     /// Like [`Self::download`] for `count` words, which are lent to `receive` a piece at a time. That
     /// spares a copy if the caller divides them among several places.
-    #[doc(hidden)]
     fn read_words(
         &self,
         memory: &Self::Memory,
@@ -426,7 +425,6 @@ pub trait Device: Send + Sync + 'static {
     ///
     /// # Safety
     /// As for [`Self::capture`].
-    #[doc(hidden)]
     unsafe fn run_together(
         &self,
         _module: &Self::Module,
@@ -439,7 +437,7 @@ pub trait Device: Send + Sync + 'static {
     /// built-in kernels.
     ///
     /// # Errors
-    /// [`DeviceError::Compile`] or [`DeviceError::HostCompiler`] if the source does not compile;
+    /// [`DeviceError::Compile`] if the source does not compile;
     /// [`DeviceError::Failed`] if the result cannot be loaded.
     fn compile(&self, text: &str) -> Result<Self::Module, DeviceError>;
     /// Launches a kernel from `module`, or a built-in kernel if `module` is `None`.

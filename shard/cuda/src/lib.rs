@@ -4,9 +4,9 @@
 //! trait.
 //!
 //! [`gpu`] drives a real GPU through the CUDA driver and its run-time compiler. Both are loaded on
-//! demand, so the project builds and starts without them. [`host`] interprets the PTX of the
-//! same kernels on the CPU; tests compare its output byte for byte with the backends
-//! of `obelysk-shard`.
+//! demand, so the project builds and starts without them. `obelysk-test-gpu` interprets the PTX of
+//! the same kernels on the CPU; tests compare its output byte for byte with the backends of
+//! `obelysk-shard`.
 //!
 //! This is the only crate that calls foreign code. No kernel has access to a Fiat-Shamir
 //! transcript.
@@ -18,17 +18,23 @@
 pub mod backend;
 pub mod budget;
 pub mod ceilings;
-pub mod counts;
 pub mod device;
 pub mod estimate;
 pub mod full_check;
 pub mod generation;
 pub mod gpu;
 pub mod groups;
-pub mod host;
 pub mod metered;
 mod sharing;
 pub mod source;
+
+// The emulated GPU of `obelysk-test-gpu` implements the `Device` of another build of this crate, so
+// unit tests compile their own.
+#[cfg(test)]
+extern crate self as obelysk_cuda;
+#[cfg(test)]
+#[path = "../../../tests/gpu/src/host/mod.rs"]
+pub mod host;
 
 pub use backend::{BenchmarkSize, CudaBackend, self_test};
 pub use device::{Device, DeviceError, attempt, is_responsive};

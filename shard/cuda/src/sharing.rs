@@ -112,7 +112,6 @@ impl SharedGpus {
 
     /// Makes the KV caches of finished sequences give way, until the prover has `needed_bytes` or,
     /// from those that have long been idle, `useful_bytes`.
-    #[doc(hidden)]
     pub fn make_room(&self, needed_bytes: usize, useful_bytes: usize) {
         let has_sequences = |gpu: &Arc<GpuSharing>| {
             gpu.used.load(Ordering::Relaxed) > gpu.assigned.load(Ordering::Relaxed)

@@ -3,9 +3,10 @@
 //!
 //! With `REQUIRE_KERNELS=1`, a missing compiler fails the test instead of skipping it.
 
-use obelysk_cuda::estimate::{GpuSpec, KernelResources, kernel_resources};
+use obelysk_cuda::estimate::GpuSpec;
 use obelysk_cuda::gpu::compile::{compile, target, version};
 use obelysk_cuda::{DeviceError, generation, source};
+use obelysk_test_gpu::estimate::{KernelResources, kernel_resources};
 use obelysk_test_support::quick_or_long;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

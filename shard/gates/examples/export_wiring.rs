@@ -6,7 +6,6 @@ use obelysk_gates::compressed::{CompressedProof, Tree};
 use obelysk_gates::{GateError, Recording, Tape};
 use obelysk_gates_prover::{GateProof, fixed_columns, prove, tree};
 use obelysk_protocol::transcript::{Blake2s, Digest};
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_shard::kernels::simd::Simd;
 use std::cell::RefCell;
@@ -48,7 +47,7 @@ fn export_wrap(proof: &str, file: &Path) -> Result<()> {
 /// Compresses a proof, and writes every step of its tree.
 fn export_tree(registration: &str, proof: &str, folder: &Path) -> Result<()> {
     let registered = Registered::read(&read(registration)?)?;
-    let model = Registration::from(&registered);
+    let model = &registered;
     let (tree, groups) = Tree::of_proof(&model, &read(proof)?)?;
     // The tree passes on only the errors of gates, so the others wait here.
     let failure = RefCell::new(None);

@@ -7,7 +7,6 @@ use obelysk_gates::compressed::{CompressedProof, Tree, WRAP_KEY};
 use obelysk_gates::verifier::reduce;
 use obelysk_protocol::field::mle::mle_eval_ints;
 use obelysk_protocol::transcript::{Blake2s, Poseidon252};
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::opening::Claim;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_shard::kernels::simd::Simd;
@@ -38,7 +37,7 @@ fn assert_has_columns_of<S: HashSuite>(recording: &Recording, key: &Key, proof: 
 #[test]
 fn compressing_proves_the_groups_and_gives_the_last_step_its_stored_columns() {
     let registered = Registered::read(&golden("classifier-1/registered.obr")).unwrap();
-    let model = Registration::from(&registered);
+    let model = &registered;
     let (tree, groups) = Tree::of_proof(&model, &golden("classifier-1/proof.obk")).unwrap();
     let stored = golden("compressed-1/classifier.obk");
     // The file ends with its gate proof, and its root follows three words.

@@ -13,7 +13,6 @@ pub mod tree;
 pub mod workload;
 mod wrap;
 
-#[doc(hidden)]
 pub use columns::fixed as fixed_columns;
 pub use wrap::prove_wrap;
 

@@ -64,7 +64,6 @@ pub fn derive_keys<B: Backend>(
 ///
 /// # Errors
 /// As [`compress`].
-#[doc(hidden)]
 pub fn derive_later_keys<B: Backend>(
     backend: &B,
     tree: &Tree<'_>,

@@ -63,9 +63,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!(
             "eps {} stream {} scores {} mix {} o {}+{} product {:?} down {}+{} error {:.1e}",
             layer.ffn_norm.eps,
-            layer.features().stream_shift,
+            layer.features.stream_shift,
             layer.score_shift,
-            layer.features().mix_fraction,
+            layer.features.mix_fraction,
             layer.o.low,
             layer.o.shift,
             layer.gated,

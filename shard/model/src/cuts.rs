@@ -6,8 +6,9 @@ use obelysk_protocol::circuit::continued::{Answer, PAGE_TOKENS};
 use obelysk_protocol::circuit::descriptor::{DeltaRule, Int16Model, MAX_TOKENS};
 use obelysk_protocol::circuit::int16::{delta, indexed};
 use obelysk_protocol::circuit::lists::MAX_OUTPUT_VALUES;
+use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::continued::{MAX_LINKS, check_model};
-use obelysk_protocol::verifier::{Registration, VerifyError};
+use obelysk_protocol::verifier::registered::Registered;
 use std::ops::Range;
 
 /// Links are shortened in steps of the smallest token block, and never below one.
@@ -60,7 +61,7 @@ impl<'a> LinkModel<'a> {
     ///
     /// # Errors
     /// As [`check_model`].
-    pub fn new(model: &Registration<'a>) -> Result<Self, VerifyError> {
+    pub fn new(model: &'a Registered) -> Result<Self, VerifyError> {
         let indexed_from = model.min_indexed_scores().unwrap_or(u64::MAX);
         Ok(Self {
             decoder: check_model(model)?,
@@ -94,16 +95,16 @@ impl LinkSize {
         let scores = indexed::score_count(model, rows.start, rows.len());
         let costly_scores = scores.min(max_costly_scores);
         let inner = model.layers.iter().map(|layer| {
-            let features = layer.features();
+            let features = &layer.features;
             let active = features.experts.map_or(1, |experts| experts.active);
-            u64::from(active) * u64::from(model.inner_width(layer))
+            u64::from(active) * u64::from(layer.inner_width(model))
                 + u64::from(features.dense_channels())
         });
         let head_dim = u64::from(model.head_dim);
         let channels =
             u64::from(model.width) + u64::from(model.heads) * head_dim + inner.max().unwrap_or(0);
         let state = 2 * u64::from(model.kv_heads) * head_dim * (inherited + own);
-        let is_fine = (model.layers.iter()).any(|layer| layer.features().fine_attention);
+        let is_fine = (model.layers.iter()).any(|layer| layer.features.fine_attention);
         let coarse_values = if is_fine { state / 2 } else { 0 };
         let layer = SCORE_BYTES * costly_scores
             + INDEXED_SCORE_BYTES * (scores - costly_scores)
@@ -113,7 +114,7 @@ impl LinkSize {
         let rules = model
             .layers
             .iter()
-            .filter_map(|it| it.features().delta_rule);
+            .filter_map(|it| it.features.delta_rule.as_ref());
         let layer = (rules.map(|rule| delta_slice_bytes(model, &rule, own))).fold(layer, u64::max);
         let logits = TokenBlocks::of_head(head_rows).rows() as u64 * model.head_outputs() as u64;
         Self {

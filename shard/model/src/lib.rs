@@ -19,7 +19,6 @@ pub mod bounded_cache;
 pub mod bounds;
 pub mod calibrate;
 pub mod check;
-#[doc(hidden)]
 pub mod cuts;
 pub mod embedding;
 pub mod fidelity;

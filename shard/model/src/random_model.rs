@@ -22,7 +22,6 @@ use std::str::FromStr;
 use std::sync::Arc;
 use thiserror::Error;
 
-#[doc(hidden)]
 pub use hybrid::Mixer;
 
 /// Name of the file that replaces the weight files of a random model. It contains `SEED_FORMAT`

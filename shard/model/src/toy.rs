@@ -11,12 +11,10 @@ mod hybrid;
 mod int16;
 
 pub use decoder::{DecoderToy, decoder, decoder_mut, decoder_of};
-#[doc(hidden)]
 pub use features::dense_block_features;
 pub use features::{
     SLICES, all_features, clip_activation, int16_with_features, latent_features, slices,
 };
-#[doc(hidden)]
 pub use hybrid::{HYBRID_SLICES, delta_rule, hybrid, hybrid_features};
 pub use int16::{Int16Toy, int16, int16_of};
 

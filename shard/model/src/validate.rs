@@ -20,7 +20,6 @@ pub use resources::{
 };
 
 /// The finer estimates, which only Obelysk's own commands and nodes use.
-#[doc(hidden)]
 pub mod internal {
     pub use super::operations::{
         Caches, Operation, OperationCounts, WITNESS_MEMORY_SHARE, WITNESS_OPERATIONS,
@@ -173,7 +172,6 @@ pub fn folder(folder: &Path, preset: Option<&Preset>, options: EstimateOptions) 
 }
 
 /// Like [`folder`], for a proof whose checked rows are known.
-#[doc(hidden)]
 #[must_use]
 pub fn folder_for_size(
     folder: &Path,
@@ -231,7 +229,6 @@ pub fn preset(preset: &Preset, options: EstimateOptions) -> Validation {
 }
 
 /// Like [`preset`], for a proof whose checked rows are known.
-#[doc(hidden)]
 #[must_use]
 pub fn preset_for_size(preset: &Preset, size: ProofSize, rate: f64) -> Validation {
     let mut validation = Validation {

@@ -335,7 +335,7 @@ pub fn int16_segment_shapes(descriptor: &Int16Model, index: usize) -> Vec<(Strin
         None => vec![("embed", descriptor.embed_inputs(), width)],
         Some(Some(layer)) if !layer.has_attention() => Vec::new(),
         Some(Some(layer)) => {
-            let inputs = descriptor.attention_inputs(layer);
+            let inputs = layer.attention_inputs(descriptor);
             vec![
                 ("q", inputs, query_width),
                 ("k", inputs, kv_width),
@@ -351,12 +351,12 @@ pub fn int16_segment_shapes(descriptor: &Int16Model, index: usize) -> Vec<(Strin
         }
         Some(Some(layer)) => {
             if layer.has_feed_forward() {
-                let [reader, down] = descriptor.feed_forward_sides(layer);
+                let [reader, down] = layer.feed_forward_sides(descriptor);
                 out.push(("gate", reader.inputs, reader.outputs));
                 out.extend(layer.gated.map(|_| ("up", reader.inputs, reader.outputs)));
                 out.push(("down", down.inputs, down.outputs));
             }
-            for (kind, shape) in descriptor.feature_matrices(layer) {
+            for (kind, shape) in layer.feature_matrices(descriptor) {
                 out.push((kind.name(), shape.inputs, shape.outputs));
             }
         }

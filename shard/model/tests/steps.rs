@@ -263,7 +263,7 @@ fn extended_precision_passes_the_check_and_follows_every_kind_of_model() {
             assembled.fidelity
         );
         for layer in &assembled.descriptor.int16().unwrap().layers {
-            assert_eq!(layer.features().mix_fraction > 0, layer.has_attention());
+            assert_eq!(layer.features.mix_fraction > 0, layer.has_attention());
         }
         let weights = obelysk_model::weights::Weights {
             segments: outputs.weights,
@@ -296,7 +296,7 @@ fn slices_are_quantised_one_at_a_time_in_the_rotated_basis() {
             .unwrap();
         assert_eq!(again.digest(), plan.digest());
         for (index, layer) in model.layers.iter().enumerate() {
-            assert_eq!(layer.features().slice, plan.config().slice(index));
+            assert_eq!(layer.features.slice, plan.config().slice(index));
             let matrices = &outputs.weights[index + 1].matrices;
             let bytes: u64 = matrices.iter().map(|m| 2 * m.data.len() as u64).sum();
             assert_eq!(plan.segment_bytes(index + 1), bytes);

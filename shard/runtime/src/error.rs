@@ -488,17 +488,11 @@ pub enum RequestError {
     /// The sampling seed is out of range.
     #[error("{0} is not a valid seed: give a number below {SEED_LIMIT}")]
     Seed(u64),
-    /// A cluster was asked to prove in mode 0, which chains the segments in one process.
-    #[error(
-        "mode 0 is proved in one process; a cluster proves in modes 1 and 2: remove --nodes and \
-         --coordinator, choose one of those modes, or use `prove` on a model with layer groups"
-    )]
-    SequentialOnCluster,
     /// A cluster was asked to prove hidden weights with one opening of all segments.
     #[error(
         "nodes prove hidden weights only with layer groups, or in mode 1 with separate trees: use \
-         `obelysk prove` without --nodes and --coordinator, or register the model with \
-         `--trees groups` or `--trees separate`"
+         `obelysk prove` without --nodes and --coordinator, or register the model again with \
+         `--groups 2`"
     )]
     AggregatedHidden,
     /// Text cannot be hidden unless the weights are.
@@ -608,18 +602,12 @@ pub enum RegistrationError {
     QuantisedHidden,
     /// An integer model cannot change its format.
     #[error(
-        "this integer model was quantised for the other format (2 or 3): use --format with its \
-         float model"
+        "this integer model was quantised for the other format (2 or 3): register its float \
+         model"
     )]
     OtherFormat,
-    /// Only earlier releases return this: they refused layer features for the contract.
-    #[error(
-        "this model has {0}, which the contract cannot verify with int16 weights: remove --suite \
-         poseidon252"
-    )]
-    FeatureInContract(&'static str),
     /// The model's int16 form needs this layer feature, which format 2 cannot describe.
-    #[error("this model has {0}, which format 2 cannot describe: use --format 3")]
+    #[error("this model has {0}, which format 2 cannot describe: register it with --replace")]
     FeatureInFormat2(&'static str),
     /// A basis was requested for an encoder, for int8 weights or for an integer model.
     #[error("--basis applies only when a float decoder is quantised to int16: remove it")]
@@ -628,7 +616,7 @@ pub enum RegistrationError {
     #[error("--precision applies only when a float decoder is quantised to int16: remove it")]
     PrecisionNeedsFloatDecoder,
     /// Extended precision was requested for format 2.
-    #[error("format 2 does not support extended precision: use --format 3 or --precision standard")]
+    #[error("format 2 does not support extended precision: pass --replace or --precision standard")]
     UnsupportedPrecision,
     /// Fine attention was requested for a model whose proofs cannot be continued.
     #[error(
@@ -638,24 +626,18 @@ pub enum RegistrationError {
     UnsupportedAttention,
     /// A hybrid model was to be registered in a way that rules out continued proofs.
     #[error(
-        "a hybrid model needs layer groups and the blake2s suite: remove --suite, --trees and \
-         --groups. A contract can verify its proofs once they are compressed"
+        "a hybrid model needs layer groups and the blake2s suite: remove --suite and \
+         --for starknet. A contract can verify its proofs once they are compressed"
     )]
     UnsupportedHybridLayout,
     /// Slices were requested for an encoder, for int8 weights or for an integer model.
     #[error("--slice-weights applies only when a float decoder is quantised to int16: remove it")]
     SlicesNeedFloatDecoder,
     /// Stored codewords were requested together with joint trees.
-    #[error(
-        "a registration with groups or joint trees stores no codewords: remove --codewords, or use \
-         --trees separate"
-    )]
+    #[error("only a registration with separate trees stores codewords")]
     JointCodewords,
     /// A row length was requested for separate trees.
-    #[error(
-        "--row-log applies only to joint trees and groups: add --trees joint or --trees groups, or \
-         remove it"
-    )]
+    #[error("--row-log applies only to joint trees and groups: add --groups, or remove it")]
     RowLogNeedsJointTrees,
     /// The requested row length does not suit the model.
     #[error("for this model, --row-log must be between {min} and {max}")]
@@ -666,7 +648,7 @@ pub enum RegistrationError {
         max: u8,
     },
     /// The model's files do not fit on the disk.
-    #[error("{what} need {} of disk, and {} are free at {}: free some space, use another disk (--home, or --out of `model quantise`), or do not pass --codewords cached", format_bytes(*needed), format_bytes(*free), folder.display())]
+    #[error("{what} need {} of disk, and {} are free at {}: free some space, or use another disk (--home, or --out of `model quantise`)", format_bytes(*needed), format_bytes(*free), folder.display())]
     DiskFull {
         /// The files to be written.
         what: &'static str,
@@ -709,7 +691,7 @@ pub enum RegistrationError {
     #[error("{} is another model's registration: choose a different name for --out", .0.display())]
     OldRegistrationExists(PathBuf),
     /// A number of groups was requested for other trees.
-    #[error("--groups applies only to --trees groups: remove one of the two options")]
+    #[error("a number of groups contradicts the requested trees: remove one of the two")]
     GroupsWithOtherTrees,
     /// The model cannot have the requested groups.
     #[error(transparent)]

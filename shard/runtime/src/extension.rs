@@ -17,7 +17,6 @@ pub type LinkSigner = Box<dyn Fn(&str) -> Result<String, String> + Send + Sync>;
 /// Implemented by `obelysk_coordinator::SdkExtension`.
 pub trait Extension: std::fmt::Debug + Send + Sync {
     /// Starts this many node processes for a model. They stop when the result is dropped.
-    #[doc(hidden)]
     fn start_nodes(
         &self,
         host: &dyn Host,

@@ -1,5 +1,7 @@
 //! Defines how long operations report their progress. This crate never prints.
 
+pub use obelysk_net::usage::format_bytes;
+
 use obelysk_protocol::wire::Event;
 use serde_json::Value;
 use std::pin::Pin;
@@ -24,7 +26,6 @@ pub trait Host: Sync {
         Box::new(|_| ())
     }
     /// Announces that the next job is one of the `count` links of a continued proof.
-    #[doc(hidden)]
     fn start_link(&self, _index: usize, _count: usize) {}
     /// Completes when the user cancels a cluster job.
     fn interrupted(&self) -> Pin<Box<dyn Future<Output = ()>>> {
@@ -49,13 +50,7 @@ pub trait Stage: Sync {
     fn finish(&self);
 }
 
-/// Formats a byte count in binary units, such as MiB.
-pub fn format_bytes(bytes: u64) -> String {
-    obelysk_net::usage::format_bytes(bytes)
-}
-
 /// Writes notes and the start of each stage to the log, for work that a coordinator does itself.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct LogHost;
 

@@ -10,8 +10,6 @@
 pub mod cluster;
 #[cfg(feature = "prover")]
 pub mod compression;
-#[cfg(feature = "prover")]
-pub mod earlier_formats;
 pub mod error;
 #[cfg(feature = "prover")]
 pub mod extension;
@@ -23,13 +21,17 @@ pub mod models;
 pub mod proving;
 #[cfg(feature = "prover")]
 pub mod register;
+#[cfg(feature = "prover")]
+mod stored;
 pub mod text;
+#[cfg(feature = "prover")]
+pub mod ungrouped;
 
 pub use error::Error;
 #[cfg(feature = "prover")]
 pub use obelysk_model::machine;
 
-/// The CPU kernels that nodes of this release use.
+/// The CPU kernels that nodes use.
 #[cfg(feature = "prover")]
 pub type NodeBackend = obelysk_shard::kernels::simd::Simd;
 /// The hash suite of models that are not verified on chain, including the calibration model.

@@ -12,9 +12,10 @@ use obelysk_protocol::circuit::descriptor::{DeltaRule, Descriptor};
 use obelysk_protocol::circuit::int16::delta;
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::transcript::{Digest, HashSuite};
+use obelysk_protocol::verifier::Checkpoint;
 use obelysk_protocol::verifier::continued::{StateTree, check_model};
+use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::statement::check_text;
-use obelysk_protocol::verifier::{Checkpoint, Registration};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -34,13 +35,13 @@ pub struct GroupState {
 
 impl GroupState {
     pub(crate) fn new(
-        model: &Registration<'_>,
+        model: &Registered,
         group: usize,
         mut layer: impl FnMut(usize) -> LayerState,
         tree: Option<Arc<GroupTree>>,
     ) -> Self {
-        let segments = model.groups()[group].segments();
-        let decoder = model.descriptor().int16();
+        let segments = model.group_segments(group);
+        let decoder = model.descriptor.int16();
         let layers = decoder.map(|decoder| layers_with_state(decoder, segments));
         let layers = layers.into_iter().flatten();
         Self {
@@ -175,10 +176,10 @@ impl History {
         on_part: &dyn Fn(),
     ) -> Result<GroupState, JobError> {
         let _span = tracing::info_span!("forward").entered();
-        let registration = model.registration();
-        let descriptor = registration.descriptor();
+        let registration = &model.registered;
+        let descriptor = &registration.descriptor;
         let decoder = check_model(&registration)?;
-        let segments = registration.groups()[group].segments();
+        let segments = registration.group_segments(group);
         let streams = self.split(descriptor, segments.start, hidden_state)?;
         let mut streams: Vec<Vec<i32>> = streams.into_iter().map(<[i32]>::to_vec).collect();
         *hidden_state = Vec::new();
@@ -252,11 +253,11 @@ impl TextState {
         model: &LoadedModel<S, B>,
         checkpoint: &Checkpoint,
     ) -> Result<Self, JobError> {
-        let groups = model.registration().groups().len();
+        let groups = model.registered.groups().count();
         let prompt_slot = checkpoint.prompt_slot();
         if *checkpoint.model_id() != model.id
             || checkpoint.state_roots().len() != groups
-            || prompt_slot.is_some() != model.registration().descriptor().is_hybrid()
+            || prompt_slot.is_some() != model.registered.descriptor.is_hybrid()
         {
             return Err(invalid("the earlier proof belongs to another model"));
         }
@@ -276,7 +277,7 @@ impl TextState {
         model: &LoadedModel<S, B>,
         ids: &[u32],
     ) -> Result<Self, JobError> {
-        let is_hybrid = model.registration().descriptor().is_hybrid();
+        let is_hybrid = model.registered.descriptor.is_hybrid();
         let prompt_slot = is_hybrid.then(|| delta::prompt_slot(ids.len()));
         Self::forward(backend, model, ids, prompt_slot)
     }
@@ -292,7 +293,7 @@ impl TextState {
         }
         let history = History::new(ids, prompt_slot);
         let mut hidden_state = Vec::new();
-        let groups = (0..model.registration().groups().len())
+        let groups = (0..model.registered.groups().count())
             .map(|group| history.forward(backend, model, group, &mut hidden_state, &|| ()))
             .collect::<Result<_, _>>()?;
         Ok(Self::new(model.id, ids, prompt_slot, groups))

@@ -25,7 +25,7 @@ const ENCODING_BYTES_PER_LEAF: usize = 448;
 /// Returns the most bytes of a model's weights that a device of this size should keep.
 #[must_use]
 pub fn weight_cache_bytes(device_bytes: usize, registered: &Registered) -> usize {
-    device_bytes / PipelineSettings::of(&registered.into()).weights_divisor
+    device_bytes / PipelineSettings::of(registered).weights_divisor
 }
 
 /// The device memory that the next step of a span needs.

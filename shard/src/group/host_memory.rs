@@ -29,7 +29,7 @@ impl<S: HashSuite, B: Backend> GroupProver<'_, S, B> {
 
     /// Estimates the memory for proving the group, given its largest witness and span of weights.
     pub(super) fn working_bytes(&self, witness_bytes: usize, weight_bytes: usize) -> usize {
-        let row_bytes = size_of::<QM31>() << self.registration.descriptor().row_log();
+        let row_bytes = size_of::<QM31>() << self.registration.descriptor.row_log();
         // A link adds those of its state and of its parent's.
         let folded_rows = FOLDED_ROWS << usize::from(self.link.is_some());
         WITNESS_COPIES * witness_bytes

@@ -8,7 +8,6 @@ use super::device_memory::DEVICE_MEMORY_DIVISOR;
 use super::pipeline::RECOMMIT_PHASE;
 use super::value_tree::{SpanParts, ValueTreeBuilder};
 use super::{CommittedGroup, GroupProver, GroupTrees, HiddenState, Phases, ProofSeed, SharedTrees};
-use crate::earlier_formats;
 use crate::hiding::{
     Fork, HidingProver, MaskedSegment, OpenedOracles, SegmentKeys, SegmentSecret, missing_key,
 };
@@ -17,17 +16,19 @@ use crate::prover::group_tree::QueryPositions;
 use crate::prover::masked::prove_masked_all;
 use crate::prover::opening::open_oracle;
 use crate::registration::{code_shape, open_group_tree};
+use crate::ungrouped;
 use obelysk_model::WeightSource;
 use obelysk_model::machine::{MemoryClaim, MemoryUse};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{ForkSeeds, LazyStatement, absorb_closing, next_start};
+use obelysk_protocol::verifier::aggregate::{ForkSeeds, LazyStatement, absorb_closing};
 use obelysk_protocol::verifier::groups::{GroupProof, opening_fork};
 use obelysk_protocol::verifier::hiding::check_model;
 use obelysk_protocol::verifier::opening::{BatchedSegment, TreeOpening};
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::ungrouped::next_start;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -131,7 +132,6 @@ impl<'a, B: Backend> Masking<'a, B> {
 
     /// Makes a cheating prover for tests of the verifier. It takes its witnesses from `forger`, and
     /// does not withhold invalid proofs.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_forged_witnesses(self, forger: Forger<'a, B>) -> Self {
         Self {
@@ -178,7 +178,7 @@ impl<'a, B: Backend> Masking<'a, B> {
     /// Rejects a model whose weights are not hidden. Without an epoch the rows have no random tails,
     /// so the opened symbols would reveal the pads.
     pub(crate) fn check_model(&self) -> Result<(), VerifyError> {
-        check_model(&self.registered.into())?;
+        check_model(self.registered)?;
         if self.registered.epoch.is_some() {
             return Ok(());
         }
@@ -244,7 +244,7 @@ impl<'a, B: Backend> Masking<'a, B> {
         add_to_tree: &mut dyn FnMut(&MaskedSegment<B>),
     ) -> Result<Vec<MaskedSpan<B>>, JobError> {
         let segments = prover.group.segments();
-        let code = code_shape(prover.registration.descriptor());
+        let code = code_shape(&prover.registration.descriptor);
         let device_bytes = self.backend.own_memory();
         let cache_bytes = prover
             .witness_limit(device_bytes.map_or(usize::MAX, |bytes| bytes / DEVICE_MEMORY_DIVISOR));
@@ -453,9 +453,9 @@ impl<S: HashSuite, B: Backend> MaskedSteps<S, B> for Masking<'_, B> {
     ) -> Result<CommittedGroup<B>, JobError> {
         self.check_model()?;
         let mut phases = Phases::default();
-        let (masked, trees) = match prover.registration.earlier_format() {
+        let (masked, trees) = match prover.registration.ungrouped() {
             None => self.commit_group(prover, input, input_state, on_output, &mut phases)?,
-            Some(format) => earlier_formats::masking::commit(
+            Some(format) => ungrouped::masking::commit(
                 format,
                 self,
                 prover,

@@ -3,10 +3,10 @@
 //! 1. [`GroupProver::commit`], for every group;
 //! 2. [`ProofSeed::draw`], once all roots are known;
 //! 3. [`GroupProver::prove`], for every group;
-//! 4. [`assemble`](obelysk_protocol::verifier::groups::assemble).
+//! 4. [`assemble`](obelysk_protocol::verifier::parsed::assemble).
 //!
 //! Hidden weights take the same steps, with a [`Masking`]. So does a registration of an earlier
-//! format, as a single group, but each step hands it to the module `earlier_formats` at once.
+//! format, as a single group, but each step hands it to the module `ungrouped` at once.
 
 pub(crate) mod device_memory;
 mod handover;
@@ -29,20 +29,19 @@ pub use phases::Phases;
 pub(crate) use pipeline::{RelayChannels, interleave, relay_channels, run_in_parallel};
 pub use seed::ProofSeed;
 
-use crate::earlier_formats;
-use crate::hidden_state;
 use crate::job::{Backend, DeviceState, JobError, JobInput, LinkRun, LoadedModel};
 use crate::prover::group_tree::GroupTree;
+use crate::{hidden_state, ungrouped};
 use masking::MaskedSpan;
 use obelysk_model::machine::CacheMemory;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::continued::layers_with_state;
 use obelysk_protocol::transcript::{Digest, HashSuite};
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::continued::{StateOracle, StateTree};
 use obelysk_protocol::verifier::groups::{Group, GroupProof};
 use obelysk_protocol::verifier::mode::Mode;
+use obelysk_protocol::verifier::registered::Registered;
 use pipeline::{AssignedSpan, Pipeline, create_pipelines};
 use std::sync::Arc;
 use std::sync::mpsc::channel;
@@ -89,7 +88,7 @@ pub(crate) struct GroupTrees {
 /// The trees of a committed group. Their kind decides how it is proved.
 pub(crate) enum SharedTrees {
     Group(GroupTrees),
-    Earlier(earlier_formats::group::EarlierTrees),
+    Earlier(ungrouped::group::EarlierTrees),
 }
 
 /// A group between its two steps. It can recompute any witness that it does not hold.
@@ -161,7 +160,7 @@ pub struct GroupProver<'a, S: HashSuite, B: Backend> {
     /// Empty with a masking, which has its own device.
     pub(crate) devices: &'a [ProverDevice<'a, S, B>],
     masking: Option<&'a dyn MaskedSteps<S, B>>,
-    pub(crate) registration: Registration<'a>,
+    pub(crate) registration: &'a Registered,
     pub(crate) group: &'a Group,
     /// The rest of the input, in a link of a continued proof.
     pub(crate) link: Option<&'a LinkRun>,
@@ -179,21 +178,21 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
     /// [`JobError::Place`] if there is no device.
     pub fn new(devices: &'a [ProverDevice<'a, S, B>], group: &'a Group) -> Result<Self, JobError> {
         let model = devices.first().ok_or(JobError::Place)?.model;
-        Ok(Self::from_parts(devices, None, model.registration(), group))
+        Ok(Self::from_parts(devices, None, &model.registered, group))
     }
 
     /// Creates the prover for hidden weights. The masking needs the keys of the group's segments.
     /// [`Self::prove`] then verifies its result, and withholds an invalid one.
     #[must_use]
     pub fn masked(masking: &'a Masking<'a, B>, group: &'a Group) -> Self {
-        Self::from_parts(&[], Some(masking), masking.registered.into(), group)
+        Self::from_parts(&[], Some(masking), masking.registered, group)
     }
 
     /// Creates the prover from either devices or a masking.
     pub(crate) fn from_parts(
         devices: &'a [ProverDevice<'a, S, B>],
         masking: Option<&'a dyn MaskedSteps<S, B>>,
-        registration: Registration<'a>,
+        registration: &'a Registered,
         group: &'a Group,
     ) -> Self {
         Self {
@@ -211,7 +210,6 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
     }
 
     /// Makes the group part of a link of a continued proof, whose own rows are the steps' input.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_link(self, link: Option<&'a LinkRun>) -> Self {
         Self { link, ..self }
@@ -286,16 +284,11 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         let assigned = pipeline::assign(spans, devices, &self.memory);
         let mut pipelines = create_pipelines(self, input, assigned);
 
-        let (trees, phases) = match self.registration.earlier_format() {
+        let (trees, phases) = match self.registration.ungrouped() {
             None => self.commit_spans(&mut pipelines, input, states, on_output)?,
-            Some(format) => earlier_formats::group::commit(
-                format,
-                self,
-                &mut pipelines,
-                input,
-                states,
-                on_output,
-            )?,
+            Some(format) => {
+                ungrouped::group::commit(format, self, &mut pipelines, input, states, on_output)?
+            }
         };
 
         let work_bytes = pipelines.iter().map(|pipeline| pipeline.work.bytes()).sum();
@@ -303,7 +296,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
             .into_iter()
             .map(|pipeline| pipeline.spans)
             .collect();
-        let descriptor = self.registration.descriptor();
+        let descriptor = &self.registration.descriptor;
         let head = self.registration.segments(input).count() - 1;
         // The output of an int16 decoder is its token lists, which the caller supplies.
         let output = (assigned.iter().flatten())
@@ -346,7 +339,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
 
     /// In a link, builds the tree of the keys and values that the group's witnesses have left.
     fn commit_state(&self) {
-        let descriptor = self.registration.descriptor();
+        let descriptor = &self.registration.descriptor;
         let Some((link, model)) = self.link.zip(descriptor.int16()) else {
             return;
         };
@@ -408,14 +401,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
                     &mut proving,
                 )?
             }
-            _ => earlier_formats::group::prove(
-                self,
-                pipelines,
-                statement,
-                seed,
-                &trees,
-                &mut proving,
-            )?,
+            _ => ungrouped::group::prove(self, pipelines, statement, seed, &trees, &mut proving)?,
         };
         proving.merge_slowest(pipelines.iter().map(|pipeline| &pipeline.phases));
         phases.extend(&proving);

@@ -62,11 +62,11 @@ impl<S: HashSuite, B: Backend> GroupProver<'_, S, B> {
                 let own_spans = self.group.spans().iter().zip(&states).zip(&histograms);
                 for (((span, states), histogram), (_, claims)) in own_spans.zip(&spans) {
                     let weights = job::registered_span(segments, span);
-                    let rows = job::weight_rows(registration.descriptor(), weights);
+                    let rows = job::weight_rows(&registration.descriptor, weights);
                     let opens_tables = claims
                         .reduced
                         .iter()
-                        .any(|oracle| Some(oracle.root) == registration.tables());
+                        .any(|oracle| Some(oracle.root) == registration.tables);
                     oracles.push_span(span.start, rows, opens_tables);
                     states.iter().for_each(|state| oracles.push_state(state));
                     if histogram.is_some() {

@@ -402,7 +402,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             Some(CachedSegment::Ready(committed)) => Some(committed.rows()),
             _ => None,
         });
-        let code = code_shape(self.prover.registration.descriptor());
+        let code = code_shape(&self.prover.registration.descriptor);
         rows.collect::<Option<Vec<_>>>().is_some_and(|rows| {
             self.phases
                 .time("commit", || tree.add_all::<S>(self.backend, &rows, code))
@@ -500,7 +500,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     /// Returns what remains of a device's memory after the weights and one span's working memory.
     fn device_budget(&self, device_bytes: usize) -> usize {
         let base_budget = device_bytes / DEVICE_MEMORY_DIVISOR;
-        let descriptor = self.prover.registration.descriptor();
+        let descriptor = &self.prover.registration.descriptor;
         let segments = self.spans.iter().flat_map(|assigned| assigned.span.clone());
         let shapes = segments
             .flat_map(|segment| segment_shapes(descriptor, self.layout.registered(segment)));

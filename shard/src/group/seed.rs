@@ -3,9 +3,10 @@
 use crate::job::Backend;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{StatementView, absorb_roots, main_transcript};
+use obelysk_protocol::verifier::aggregate::{StatementView, absorb_roots};
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::seed::main_transcript;
 use obelysk_protocol::verifier::stretching::seed_grinding;
 
 /// The main transcript just after the seed was drawn.

@@ -1,7 +1,8 @@
 //! Holds the settings in which the devices of layer groups differ from those of earlier formats.
 
-use crate::earlier_formats::{self, segment::OwnTree};
-use obelysk_protocol::verifier::Registration;
+use crate::ungrouped;
+use crate::ungrouped::segment::OwnTree;
+use obelysk_protocol::verifier::registered::Registered;
 
 /// The settings of a device that depend on the format.
 #[derive(Clone, Copy)]
@@ -28,9 +29,9 @@ impl PipelineSettings {
         own_tree: None,
     };
 
-    pub fn of(registration: &Registration<'_>) -> Self {
+    pub fn of(registration: &Registered) -> Self {
         registration
-            .earlier_format()
-            .map_or(Self::GROUPS, earlier_formats::group::settings)
+            .ungrouped()
+            .map_or(Self::GROUPS, ungrouped::group::settings)
     }
 }

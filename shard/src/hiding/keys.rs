@@ -12,8 +12,9 @@ use obelysk_protocol::field::{M31, QM31};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{StatementView, boundary_point, segment_before};
-use obelysk_protocol::verifier::hiding::boundary_weight;
+use obelysk_protocol::verifier::aggregate::StatementView;
+use obelysk_protocol::verifier::boundary::{boundary_point, segment_before};
+use obelysk_protocol::verifier::hiding::boundary_pad_weight;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::text::{TextOpening, text_boundary_value};
 
@@ -306,7 +307,7 @@ pub(super) fn padded_boundary<S: HashSuite>(
             .collect();
     }
     // This challenge multiplies the pads. It is drawn only after they are committed.
-    let weight = boundary_weight::<S>(seed, statement, registered, l);
+    let weight = boundary_pad_weight::<S>(seed, statement, registered, l);
     let values = hidden_state::boundary(
         &registered.descriptor,
         statement.input().tokens(),

@@ -3,7 +3,6 @@
 
 use super::pad_capacity::SPARE_PADS;
 use super::{HidingProver, OpenedOracles, random_rows};
-use crate::earlier_formats::hiding::trees_to_link;
 use crate::job::{Backend, JobError};
 use crate::prover::commitment::{Oracle, RegisteredOracle};
 use crate::prover::group_tree::{GroupTree, QueryPositions};
@@ -11,6 +10,7 @@ use crate::prover::joint_tree::JointTreeBuilder;
 use crate::prover::masked::open_masked;
 use crate::prover::opening::{grind, open_oracle};
 use crate::registration::{RegisterError, code_shape, open_group_tree};
+use crate::ungrouped::hiding::trees_to_link;
 use obelysk_protocol::field::{QM31, eq_vector, mle_eval};
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::VerifyError;

@@ -10,8 +10,9 @@ use obelysk_protocol::field::ZERO;
 use obelysk_protocol::transcript::{Blake2s, Digest, Seed};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
-    LazyStatement, SegmentBoundaries, StatementView as _, boundary_count, segment_fork,
+    LazyStatement, SegmentBoundaries, StatementView as _, segment_fork,
 };
+use obelysk_protocol::verifier::boundary::boundary_count;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::hiding::{self, PendingClaims};
 use obelysk_protocol::verifier::opening::OpeningParams;
@@ -95,7 +96,7 @@ pub(super) fn check_model(registered: &Registered) -> Result<(), VerifyError> {
 /// in which features they have.
 fn distinct_segments(descriptor: &Descriptor) -> Vec<usize> {
     let structure = |layer: &Int16Layer| {
-        let features = layer.features();
+        let features = &layer.features;
         (
             layer.window,
             [features.stream_shift, features.mix_fraction, layer.o.low],
@@ -152,7 +153,7 @@ fn check_segment_fits(
         .boundary_columns(statement.input().tokens());
     let boundaries = vec![ZERO; boundary_count(model, statement.input())];
     let boundary_values = SegmentBoundaries::select(&boundaries, limbs, segment);
-    let padded_input = hiding::padded_input::<Blake2s>(
+    let padded_input = hiding::input_with_pads::<Blake2s>(
         model,
         statement,
         &seed,
@@ -161,7 +162,7 @@ fn check_segment_fits(
         boundary_values,
     );
     let mut transcript = segment_fork::<Blake2s>(&seed, statement, segment);
-    let mut pending_claims = hiding::reduce_claims(
+    let mut pending_claims = hiding::reduce_padded_claims(
         &mut transcript,
         model,
         &padded_input,

@@ -3,7 +3,6 @@
 //! weights.
 
 use super::{HidingProver, Secret, pad_capacity};
-use crate::earlier_formats::hiding::commit_separate_trees;
 use crate::job::Backend;
 use crate::kernels::Masks;
 use crate::prover::commitment::{ByteRows, RegisteredOracle};
@@ -13,6 +12,7 @@ use crate::registration::{
     Codewords, EncodeTask, RegisterError, WeightEncoder, check_provable, code_shape,
     group_tree_path, open_rows, rebuild_rows, weight_stack, weight_tree_path,
 };
+use crate::ungrouped::hiding::commit_separate_trees;
 use obelysk_model::WeightSource;
 use obelysk_model::check::{Checker, check_segment_weights};
 use obelysk_model::weights::segment_shapes;
@@ -20,7 +20,6 @@ use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Transcript};
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::groups::{Groups, GroupsError};
 use obelysk_protocol::verifier::hiding::check_model;
@@ -74,7 +73,7 @@ pub fn uncommitted_registration(
         manifest,
         epoch: None,
     };
-    check_model(&Registration::from(&registered)).map_err(RegisterError::Epoch)?;
+    check_model(&registered).map_err(RegisterError::Epoch)?;
     if descriptor
         .int16()
         .is_some_and(Int16Model::has_public_biases)
@@ -304,7 +303,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         &self,
         segment: usize,
     ) -> Result<Option<RegisteredOracle<B>>, RegisterError> {
-        let root = Registration::from(self.registered).weight_root(segment);
+        let root = self.registered.weight_root(segment);
         let Some((rows, root)) = self.masked_weight_rows(segment)?.zip(root) else {
             return Ok(None);
         };

@@ -9,7 +9,7 @@ use crate::registration::{code_shape, weight_stack};
 use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
-use obelysk_protocol::verifier::hiding::with_mask_column;
+use obelysk_protocol::verifier::hiding::add_mask_column;
 use obelysk_protocol::verifier::opening::FRESH_ROWS;
 
 impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
@@ -41,7 +41,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         };
         let mut missed = None;
         if let Some(circuit) = run.circuit_for(backend) {
-            let circuit = with_mask_column(self.registered, circuit);
+            let circuit = add_mask_column(self.registered, circuit);
             let shared_pads = &shared_pads();
             match self.compute_on_backend(run, &circuit, Some(RandomRows { key, shared_pads }))? {
                 Ok(witness) => {

@@ -10,11 +10,11 @@ use crate::kernels::proof::{ProofKernels, Sum};
 use obelysk_protocol::circuit::segment::{Circuit, Coord, Value};
 use obelysk_protocol::field::{QM31, ZERO, signed};
 use obelysk_protocol::transcript::{HashSuite, Seed};
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::StatementView;
 use obelysk_protocol::verifier::boundary::boundary_point;
 use obelysk_protocol::verifier::points::Points;
+use obelysk_protocol::verifier::registered::Registered;
 use std::collections::BTreeMap;
 
 /// The values of the boundaries before and after a segment.
@@ -29,14 +29,14 @@ pub(super) struct BoundaryValues {
 /// [`VerifyError`] if the circuit does not tie its columns to the boundaries.
 pub(super) fn evaluate<S: HashSuite, B: Backend>(
     backend: &B,
-    registration: &Registration<'_>,
+    registration: &Registered,
     statement: &impl StatementView,
     seed: &Seed,
     segment: usize,
     circuit: &Circuit,
     committed: &Committed<B>,
 ) -> Result<BoundaryValues, VerifyError> {
-    let descriptor = registration.descriptor();
+    let descriptor = &registration.descriptor;
     let tokens = statement.input().tokens();
     let point = |index| boundary_point::<S>(seed, statement, registration, index);
     let previous = segment.checked_sub(1);

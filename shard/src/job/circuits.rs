@@ -94,11 +94,11 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
     }
 
     fn build_circuits(&self, text: Text<'_>, span: &Range<usize>) -> Option<Vec<SegmentCircuit>> {
-        let registration = self.registration();
+        let registration = &self.registered;
         let form = registration.layer_form_of(text);
         let block = registration.short_block_of(text);
         let build = |segment| {
-            let whole = run::build_if_valid(registration.descriptor(), text, segment, form)?;
+            let whole = run::build_if_valid(&registration.descriptor, text, segment, form)?;
             let short = block.map(|block| block.shorten(whole.clone()));
             Some(SegmentCircuit {
                 short: short.transpose().ok()?,

@@ -34,7 +34,7 @@ pub(crate) fn start_early<S: HashSuite, B: Backend>(
     if circuit.tree_log() == 0 || backend.queued_tree_bytes(circuit)? > spare_bytes {
         return None;
     }
-    let registration = &model.registration();
+    let registration = &model.registered;
     let evaluate = || {
         boundary::evaluate::<S, B>(
             backend,
@@ -60,7 +60,7 @@ pub(crate) fn start_early<S: HashSuite, B: Backend>(
         values,
     );
     let mut transcript = segment_fork::<S>(seed, statement, segment)
-        .with_stretching(registration.params().is_stretched);
+        .with_stretching(registration.security.is_stretched);
     let (alpha, beta) = open_fork(&mut transcript, &input);
     let leaves = backend.leaves(circuit, &committed.columns, alpha, beta);
     Some(EarlyStart { boundaries, leaves })

@@ -5,8 +5,9 @@ use crate::prover::group_tree::GroupTree;
 use obelysk_model::infer::int16::LayerState;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::continued::{Prefix, Text};
+use obelysk_protocol::verifier::Checkpoint;
 use obelysk_protocol::verifier::continued::{Link, StateTree};
-use obelysk_protocol::verifier::{Checkpoint, Registration};
+use obelysk_protocol::verifier::registered::Registered;
 use std::sync::{Arc, OnceLock};
 
 /// The state of a layer without attention, and that of the parent of a first link.
@@ -26,24 +27,26 @@ impl LinkRun {
     /// Starts a link. With a parent, `inherited` must have its state of each group that is proved.
     #[must_use]
     pub fn new(
-        model: &Registration<'_>,
+        model: &Registered,
         prefix: Prefix,
         parent: Option<Checkpoint>,
         inherited: Vec<GroupState>,
     ) -> Self {
-        let layers = model.descriptor().layer_count();
+        let layers = model.descriptor.layer_count();
         Self {
             prefix,
             parent,
             inherited,
             layers: (0..layers).map(|_| OnceLock::new()).collect(),
-            trees: model.groups().iter().map(|_| OnceLock::new()).collect(),
+            trees: (0..model.groups().count())
+                .map(|_| OnceLock::new())
+                .collect(),
         }
     }
 
     /// Like [`Self::new`], in a process that has the parent's whole state.
     #[must_use]
-    pub fn after(model: &Registration<'_>, prefix: Prefix, parent: Option<&TextState>) -> Self {
+    pub fn after(model: &Registered, prefix: Prefix, parent: Option<&TextState>) -> Self {
         let checkpoint = parent.map(|parent| parent.checkpoint().clone());
         let inherited = parent.map_or(&[][..], TextState::groups).to_vec();
         Self::new(model, prefix, checkpoint, inherited)
@@ -90,7 +93,7 @@ impl LinkRun {
 
     /// Returns the link's own state of a committed group.
     #[must_use]
-    pub fn own_state(&self, model: &Registration<'_>, group: usize) -> GroupState {
+    pub fn own_state(&self, model: &Registered, group: usize) -> GroupState {
         let layer = |layer: usize| self.layer(StateTree::Own, layer).clone();
         GroupState::new(model, group, layer, self.trees[group].get().cloned())
     }

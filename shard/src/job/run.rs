@@ -114,7 +114,7 @@ impl<'a> SegmentRun<'a> {
         segment: usize,
         input_state: &'a [i32],
     ) -> Self {
-        let registration = model.registration();
+        let registration = &model.registered;
         Self {
             model: &*model.model,
             public_input: job.input,

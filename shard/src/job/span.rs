@@ -298,7 +298,7 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         }
         let descriptor = &self.registered.descriptor;
         let root = self
-            .registration()
+            .registered
             .weight_root(segment)
             .ok_or(RegisterError::Weights { segment })?;
         let stack = SpanWeights::read(&*self.model, segments)?.stack(descriptor);
@@ -314,7 +314,7 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         if has_own_tree(registered, segments.start) || registered.epoch.is_some() {
             return None;
         }
-        let root = self.registration().weight_root(segments.start)?;
+        let root = self.registered.weight_root(segments.start)?;
         let values = backend.gathered_weights(&self.id, &*self.model, segments.clone())?;
         Some(RegisteredOracle::from_buffer::<S>(
             values,

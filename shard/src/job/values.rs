@@ -5,11 +5,11 @@ use super::run::{CpuTrace, CpuWitness, SegmentRun};
 use super::{
     Backend, DeviceState, JobError, JobInput, LoadedModel, SegmentTrace, WitnessMemo, narrow_to_i16,
 };
-use crate::earlier_formats::int8_decoder;
 use crate::kernels::CommitKernels;
 use crate::kernels::layer::{LayerValues, NoWitness, WitnessBuffers};
 use crate::kernels::proof::ProofKernels;
 use crate::prover::commitment::RegisteredOracle;
+use crate::ungrouped::int8_decoder;
 use crate::witness::{self, WitnessParts, encoder};
 use obelysk_model::infer::InferError;
 use obelysk_model::infer::int16::{self, padded_rows};

@@ -38,7 +38,7 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
     ) -> Option<&'a dyn TileKernels<<B as CommitKernels>::Ext>> {
         let descriptor = &self.registered.descriptor;
         backend.tile_kernels().filter(|_| {
-            PipelineSettings::of(&self.registration()).opens_in_place
+            PipelineSettings::of(&self.registered).opens_in_place
                 && descriptor.int16().is_some()
                 && usize::from(descriptor.tile_k_log()) >= MIN_TILE_K_LOG
         })
@@ -50,7 +50,7 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         backend: &'a B,
         segments: Range<usize>,
     ) -> Result<WeightOracle<'a, B>, JobError> {
-        let root = self.registration().weight_root(segments.start);
+        let root = self.registered.weight_root(segments.start);
         let Some((kernels, root)) = self.tile_kernels(backend).zip(root) else {
             return self.span_oracle(backend, segments).map(WeightOracle::Tiled);
         };

@@ -26,7 +26,6 @@ pub trait SpanKernels<K: LayerKernels> {
     fn layer_backend(&self) -> K;
     /// Like [`Self::layer_backend`], for a layer after the span's first. It must not read the state
     /// that the span has [received](LayerKernels::receiving).
-    #[doc(hidden)]
     fn later_layer_backend(&self) -> K {
         self.layer_backend()
     }

@@ -11,7 +11,6 @@
 
 pub mod compact;
 pub mod groups;
-#[doc(hidden)]
 pub mod indices;
 pub mod layer;
 pub mod proof;

@@ -347,7 +347,6 @@ pub trait ProofKernels: Send + Sync + 'static {
     fn gkr_end(&self, layer: Self::Layer, bind: QM31) -> [QM31; 4];
 
     /// Returns the kernels for indexed scores. A backend without them cannot prove long links.
-    #[doc(hidden)]
     fn index_kernels(&self) -> Option<&dyn IndexKernels<Self>>
     where
         Self: Sized,

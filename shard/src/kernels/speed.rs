@@ -8,8 +8,8 @@ use crate::prover::opening::{OpeningInput, prove};
 use crate::prover::tests::{ClaimKind, Rng, true_claim};
 use obelysk_protocol::field::signed;
 use obelysk_protocol::transcript::{Blake2s, Transcript};
-use obelysk_protocol::verifier::earlier_formats::verify_own_opening;
 use obelysk_protocol::verifier::opening::{OpeningParams, OracleClaim};
+use obelysk_protocol::verifier::ungrouped::verify_own_opening;
 use std::time::Instant;
 
 /// Runs `f` three times and returns the best time in seconds, with the last result.

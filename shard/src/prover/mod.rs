@@ -6,7 +6,6 @@ pub mod blinder;
 pub mod commitment;
 pub mod final_sumcheck;
 pub mod group_tree;
-#[doc(hidden)]
 pub mod histogram;
 pub mod joint_tree;
 pub mod line;

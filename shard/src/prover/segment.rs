@@ -90,7 +90,6 @@ pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
 ///
 /// # Errors
 /// As [`prove`].
-#[doc(hidden)]
 pub fn prove_indexed<S: HashSuite, K: ProofKernels>(
     transcript: &mut Transcript<S>,
     backend: &K,

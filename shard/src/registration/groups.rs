@@ -15,7 +15,6 @@ use obelysk_model::weights::segment_shapes;
 use obelysk_model::{SegmentWeights, WeightSource};
 use obelysk_protocol::circuit::{BuildError, segment_count};
 use obelysk_protocol::transcript::{Digest, HashSuite};
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use std::ops::Range;
@@ -52,10 +51,9 @@ fn registered_group(
     registered: &Registered,
     group: usize,
 ) -> Result<(Range<usize>, Digest), RegisterError> {
-    Registration::from(registered)
-        .groups()
-        .get(group)
-        .and_then(|group| Some((group.segments(), group.weight_root()?)))
+    registered
+        .group_root(group)
+        .map(|root| (registered.group_segments(group), root))
         .ok_or(RegisterError::Oracle {
             segment: 0,
             source: RegistrationError::Root,

@@ -21,7 +21,7 @@ use obelysk_protocol::circuit::segment::{Circuit, Lookup};
 use obelysk_protocol::field::{M31, P, signed};
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use crate::earlier_formats::int8_decoder::witness as decoder;
+pub use crate::ungrouped::int8_decoder::witness as decoder;
 pub use multiplicity::{centred, count};
 pub use short_block::shorten_columns;
 pub(crate) use table_rows::centred_word;

@@ -18,6 +18,7 @@ pub const TOY_SECURITY: SecurityParams = SecurityParams {
     g_seed: 3,
     g_fold: 2,
     g_query: 4,
+    ..SecurityParams::standard(1)
 };
 
 /// A registered model, with the temporary folder that holds its files.

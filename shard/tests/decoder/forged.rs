@@ -10,7 +10,7 @@ use obelysk_model::IntegerModel;
 use obelysk_model::toy::{self, DecoderToy};
 use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::transcript::Blake2s;
-use obelysk_protocol::verifier::aggregate::verify;
+use obelysk_protocol::verifier::parsed::verify;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_test_support::sample;
 

@@ -5,23 +5,24 @@
 use super::fixture::ModelFixture;
 use crate::common::SimdGrinder;
 use crate::equations;
-use obelysk_model::IntegerModel;
 use obelysk_model::infer::decoder::{DecoderTrace, run};
-use obelysk_model::toy;
+use obelysk_model::{IntegerModel, toy};
 use obelysk_protocol::PROTOCOL_VERSION;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::field::{M31, QM31, signed};
-use obelysk_protocol::transcript::Transcript;
-use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Seed};
+use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
-    SegmentBoundaries, Statement, absorb_roots, boundary_point, input_for_segment, main_transcript,
-    oracle_claims, segment_fork, verify,
+    SegmentBoundaries, Statement, absorb_roots, segment_fork,
 };
+use obelysk_protocol::verifier::boundary::{boundary_point, input_for_segment};
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::opening::{Claim, OpeningProof};
+use obelysk_protocol::verifier::parsed::verify;
 use obelysk_protocol::verifier::proof::{Header, MODE_FORKED, Proof, SegmentProof};
+use obelysk_protocol::verifier::seed::main_transcript;
+use obelysk_protocol::verifier::span::oracle_claims;
 use obelysk_shard::hidden_state::boundary_values;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::prover::commitment::{CommittedValues, Oracle};

@@ -20,25 +20,27 @@ use obelysk_protocol::field::{
 use obelysk_protocol::transcript::{
     Blake2s, Digest, HashSuite as _, Poseidon252, Seed, Transcript,
 };
-use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
-    SegmentBoundaries, Statement, absorb_closing, absorb_roots, boundary_point, input_for_segment,
-    main_transcript, oracle_claims, segment_fork, verify, verify_reduced,
+    SegmentBoundaries, Statement, absorb_closing, absorb_roots, segment_fork, verify_reduced,
 };
+use obelysk_protocol::verifier::boundary::{boundary_point, input_for_segment};
 use obelysk_protocol::verifier::final_sumcheck::{stack_value, value_rows};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::{
     Claim, CombinedProof, OpeningParams, OpeningProof, OracleClaim, Residual, absorb_all, label,
     row_vars,
 };
+use obelysk_protocol::verifier::parsed::verify;
 use obelysk_protocol::verifier::plan::plan;
 use obelysk_protocol::verifier::points::Points;
 use obelysk_protocol::verifier::proof::{Header, Proof, SegmentProof};
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::seed::main_transcript;
 use obelysk_protocol::verifier::segment::{
     ClaimsProof, OpeningClaims, collect_plan_input, extend_rho, join_tiles, open_fork,
 };
-use obelysk_protocol::verifier::tables;
+use obelysk_protocol::verifier::span::oracle_claims;
+use obelysk_protocol::verifier::{VerifyError, tables};
 use obelysk_shard::hidden_state::boundary_values;
 use obelysk_shard::kernels::CommitKernels;
 use obelysk_shard::kernels::proof::ProofKernels;

@@ -17,7 +17,7 @@ use obelysk_model::check::check;
 use obelysk_protocol::circuit::norm::NormShape;
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::verify;
+use obelysk_protocol::verifier::parsed::verify;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::witness::centred;
 

@@ -13,7 +13,7 @@ use obelysk_protocol::circuit::descriptor::Rotated;
 use obelysk_protocol::circuit::rotary::rotation_bounds;
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::verify;
+use obelysk_protocol::verifier::parsed::verify;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::prove;
 

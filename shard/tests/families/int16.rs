@@ -162,10 +162,10 @@ fn sliced_experts_route_alike_and_are_proved() {
     let [first, second] = [1, 2].map(|layer| {
         let matrices = &model.weights.segments[layer + 1].matrices;
         let router = matrices.iter().find(|m| m.name == "router").unwrap();
-        let features = model.descriptor.int16().unwrap().layers[layer].features();
+        let features = &model.descriptor.int16().unwrap().layers[layer].features;
         (
             router,
-            features.router_bias,
+            features.router_bias.clone(),
             features.experts.unwrap().logit_shift,
         )
     });

@@ -8,7 +8,7 @@ use obelysk_protocol::circuit::descriptor::LayerFeatures;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::continued::{LinkHeader, check_link};
 use obelysk_protocol::verifier::{
-    Checkpoint, Registration, Rejection, Verdict, VerifyError, VerifyOptions, verify,
+    Checkpoint, Rejection, Verdict, VerifyError, VerifyOptions, verify,
 };
 use std::sync::LazyLock;
 
@@ -71,7 +71,7 @@ pub fn assert_refused(proof: &[u8], checkpoints: &[&Checkpoint], words: &str) {
 pub fn assert_valid_alone(link: &[u8], parent: &Checkpoint) {
     let reader = &mut Reader::new(link);
     let header = LinkHeader::read(reader).unwrap();
-    let model = Registration::from(&MODEL.registered);
+    let model = &MODEL.registered;
     check_link(&model, &header, reader, Some(parent), None).unwrap();
 }
 

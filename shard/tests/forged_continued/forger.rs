@@ -15,9 +15,9 @@ use obelysk_protocol::circuit::{Circuit, PublicInput, build_for_text, exp_tables
 use obelysk_protocol::field::{M31, ONE, QM31, inner, signed};
 use obelysk_protocol::transcript::{Blake2s, Digest, Seed};
 use obelysk_protocol::verifier::aggregate::{
-    SegmentBoundaries, StatementView, absorb_closing, boundary_point, input_for_span,
-    oracle_claims, segment_fork,
+    SegmentBoundaries, StatementView, absorb_closing, segment_fork,
 };
+use obelysk_protocol::verifier::boundary::{boundary_point, input_for_span};
 use obelysk_protocol::verifier::continued::histogram::{HistogramProof, indexed_scores};
 use obelysk_protocol::verifier::continued::{
     Link, LinkHeader, StateOracle, StateTree, state_claims,
@@ -28,7 +28,8 @@ use obelysk_protocol::verifier::joint::{GroupOracles, TreeLayout};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::{OpeningProof, ReducedOracle};
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::{Checkpoint, Registration, VerifyError};
+use obelysk_protocol::verifier::span::oracle_claims;
+use obelysk_protocol::verifier::{Checkpoint, VerifyError};
 use obelysk_shard::group::ProofSeed;
 use obelysk_shard::hidden_state;
 use obelysk_shard::job::{JobError, SpanWeights, merge_columns};
@@ -171,7 +172,7 @@ impl Witness {
             input: &input,
             prefix: Some(&prefix),
         };
-        let form = Registration::from(&toy.registered).layer_form_of(text);
+        let form = toy.registered.layer_form_of(text);
         let build = |index| build_for_text(&toy.model.descriptor, &TABLES, text, index, form);
         let circuits: Vec<_> = (0..LAYERS + 2).map(|i| build(i).unwrap()).collect();
         let mut columns = Vec::new();
@@ -296,7 +297,7 @@ impl Witness {
     /// Like [`Self::prove`], and cheats in the proof of indexed scores.
     pub fn prove_with(&self, parent: Option<&Parent>, cheat: ScoreCheat<'_>) -> ForgedLink {
         let registered = &self.model.registered;
-        let layout = Registration::from(registered).layout_of(self.text());
+        let layout = registered.layout_of(self.text());
         let commit = |group: &Group| CommittedGroup::new(self, group, parent);
         let committed: Vec<_> = layout.groups().iter().map(commit).collect();
         let state_root = |group: &CommittedGroup| group.trees.get(2).map(GroupTree::root);
@@ -502,11 +503,11 @@ impl CommittedGroup {
     ) -> GroupProof {
         let backend = &*BACKEND;
         let toy = statement.witness.model;
-        let model = Registration::from(&toy.registered);
+        let model = &toy.registered;
         let params = model.opening();
         let weight_rows = |segment: usize| {
             let matrices = &toy.model.weights.segments[segment].matrices;
-            weight_stack(model.descriptor(), matrices).rows(params.h)
+            weight_stack(&model.descriptor, matrices).rows(params.h)
         };
         let mut proof = GroupProof::default();
         let mut fork = opening_fork::<Blake2s>(&model, seed, self.group.index());
@@ -583,7 +584,7 @@ impl CommittedGroup {
         let weights = SpanWeights::read(&toy.model, span.clone()).unwrap();
         let columns: Vec<_> = columns.iter().map(|it| backend.column(it)).collect();
         let matrices = weights.matrix_rows(circuit);
-        let model = &Registration::from(registered);
+        let model = registered;
         let cheat = if span.start == 1 {
             statement.cheat
         } else {
@@ -599,7 +600,7 @@ impl CommittedGroup {
             let (_, tree) = histogram.insert((cells.clone(), tree(vec![cells])));
             cheat.root.unwrap_or(tree.root())
         };
-        let bits = u32::from(cheat.grinds) * model.params().seed_grinding_for(circuit);
+        let bits = u32::from(cheat.grinds) * model.security.seed_grinding_for(circuit);
         let mut prover =
             (scores.as_ref()).map(|it| HistogramProver::new(cheat.kernels, it, bits, &mut commit));
         let matrices = (&matrices).into();

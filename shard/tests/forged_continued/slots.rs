@@ -16,7 +16,7 @@ use obelysk_protocol::field::signed;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::continued::{LinkHeader, StateTree, check_link};
 use obelysk_protocol::verifier::opening::OpeningError;
-use obelysk_protocol::verifier::{Checkpoint, Registration, Rejection, VerifyError};
+use obelysk_protocol::verifier::{Checkpoint, Rejection, VerifyError};
 use obelysk_test_support::sample;
 use std::sync::LazyLock;
 
@@ -48,8 +48,8 @@ const CELLS: [SlotCell; 6] = [LOW_LIMB, HIGH_LIMB, KEY_TAIL, VALUE_TAIL, CLOCK, 
 impl SlotCell {
     /// Changes the cell by the smallest amount in the slots at `position`, and returns its new value.
     fn change(self, layers: &mut [LayerState], positions: [usize; 2], position: usize) -> i16 {
-        let rule = int16_of(&MODEL.model).layers[0].features().delta_rule;
-        let logs = slot_block_logs(&rule.unwrap()).take(self.block);
+        let rule = &int16_of(&MODEL.model).layers[0].features.delta_rule;
+        let logs = slot_block_logs(rule.as_ref().unwrap()).take(self.block);
         let index = logs.map(|log| 1 << log).sum::<usize>() + self.index;
         let slots = positions.map(|own| {
             let mut cells = layers[0].slot_at(own).unwrap().to_vec();
@@ -95,7 +95,7 @@ fn with_first_slot_at(position: usize) -> Vec<LayerState> {
 fn check(link: &[u8], parent: Option<&Checkpoint>) -> Result<(), VerifyError> {
     let reader = &mut Reader::new(link);
     let header = LinkHeader::read(reader).unwrap();
-    let model = Registration::from(&MODEL.registered);
+    let model = &MODEL.registered;
     check_link(&model, &header, reader, parent, None).map(drop)
 }
 

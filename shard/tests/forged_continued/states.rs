@@ -13,7 +13,7 @@ use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::continued::{Link, LinkHeader, StateTree};
 use obelysk_protocol::verifier::opening::OpeningError;
-use obelysk_protocol::verifier::{Checkpoint, Registration, Rejection, VerifyError};
+use obelysk_protocol::verifier::{Checkpoint, Rejection, VerifyError};
 use obelysk_shard::continued::prove_chain;
 use obelysk_shard::group::ProofSeed;
 use obelysk_shard::kernels::simd::Simd;
@@ -249,7 +249,7 @@ fn cells_after_the_text_are_free_but_no_later_link_can_use_them() {
 fn grind_seed(header: &LinkHeader, parent: &Checkpoint) -> u64 {
     let roots = header.state_roots.clone();
     let link = Link::new(header.prefix.clone(), Some(parent.clone()), roots);
-    let model = Registration::from(&MODEL.registered);
+    let model = &MODEL.registered;
     let statement = LazyStatement::for_link(&model, header.header.input(), link).unwrap();
     let roots = &header.header.roots;
     ProofSeed::<Blake2s>::draw(&Simd::default(), &MODEL.registered, &statement, roots).nonce()

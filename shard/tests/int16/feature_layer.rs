@@ -140,7 +140,7 @@ impl FeatureLayer {
         let run = self.run(|_| ());
         let mut columns = self.columns(&run);
         recount(&self.circuit, &mut columns);
-        let label = format!("{:?}", int16_of(&self.model).layers[0].features());
+        let label = format!("{:?}", int16_of(&self.model).layers[0].features);
         assert_segment_verifies(&self.model, &self.segment_input(&run), &columns, 1, &label);
     }
 

@@ -170,7 +170,7 @@ fn golden_proof_with_all_features_verifies() {
         let read = |name: &str| fs::read(format!("{GOLDEN}/{folder}/proofs/{name}")).unwrap();
         let registered = Registered::read(&read("registered.obr")).unwrap();
         assert!(registered.write() == read("registered.obr"));
-        let features = registered.descriptor.int16().unwrap().layers[0].features();
+        let features = &registered.descriptor.int16().unwrap().layers[0].features;
         assert_eq!(features.experts, Some(Experts::new(3, 2, true, 11)));
         assert_eq!(features.mix_fraction, mix_fraction);
         verify_reduced::<Blake2s>(&registered, &read("features-2.obk")).unwrap();
@@ -190,8 +190,8 @@ fn golden_proof_with_latents_verifies() {
     let read = |name: &str| fs::read(format!("{GOLDEN}/features-3/proofs/{name}")).unwrap();
     let registered = Registered::read(&read("registered.obr")).unwrap();
     assert!(registered.write() == read("registered.obr"));
-    let features = registered.descriptor.int16().unwrap().layers[0].features();
-    assert_eq!(features, latent_features(&Int16Toy::default()));
+    let features = &registered.descriptor.int16().unwrap().layers[0].features;
+    assert_eq!(*features, latent_features(&Int16Toy::default()));
     verify_reduced::<Blake2s>(&registered, &read("features-2.obk")).unwrap();
 }
 

@@ -40,9 +40,9 @@ pub fn change_features(model: &mut IntegerModel, change: impl FnOnce(&mut LayerF
     let Descriptor::Language(model) = &mut model.descriptor else {
         unreachable!()
     };
-    let mut features = model.layers[0].features();
+    let mut features = model.layers[0].features.clone();
     change(&mut features);
-    model.layers[0].set_features(&features);
+    model.layers[0].features = features;
 }
 
 pub fn violations(layer: &FeatureLayer, run: &LayerRun) -> Vec<String> {

@@ -5,14 +5,15 @@ use super::padded_prover::{EMBED, HEAD, Registrar, Witness, model};
 use super::toys::input;
 use crate::view::FixedChallenges;
 use obelysk_protocol::circuit::PublicInput;
+use obelysk_protocol::circuit::Segments;
 use obelysk_protocol::field::{ONE, QM31, signed};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, HashSuite};
-use obelysk_protocol::verifier::aggregate::{read_proof, verify, verify_reduced};
+use obelysk_protocol::verifier::aggregate::verify_reduced;
 use obelysk_protocol::verifier::bytes::Reader;
-use obelysk_protocol::verifier::hiding::BatchedPads;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::CombinedProof;
+use obelysk_protocol::verifier::parsed::{BatchedPads, read_proof, verify};
 use obelysk_protocol::verifier::proof::{Header, Proof};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::text::{self, HiddenParts, TextOpening};
@@ -239,7 +240,12 @@ fn joint_trees_are_renewed_and_linked() {
     assert!(verdict(&other, &bytes).is_err() && verdict(&old, &bytes).is_err());
     let forged = hiding::link::<Blake2s, _>(&old.prover(), &other.prover()).unwrap_err();
     assert!(forged.to_string().contains("contradicts"), "{forged}");
-    assert!(soundness::minimum(&soundness::aggregated_budget(&old.registered)) >= 100.0);
+    assert!(
+        soundness::minimum(&soundness::opening_budget(
+            &old.registered,
+            Segments::new(&old.registered.descriptor, 1)
+        )) >= 100.0
+    );
 }
 
 #[test]

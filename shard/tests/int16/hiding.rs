@@ -17,19 +17,19 @@ use obelysk_protocol::circuit::{self, Circuit, PublicInput, Sequence, exp_tables
 use obelysk_protocol::field::{FieldExpOps as _, M31, ONE, QM31, signed};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Seed};
-use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
-    LazyStatement, SegmentBoundaries, StatementView as _, segment_fork, verify, verify_bytes,
+    LazyStatement, SegmentBoundaries, StatementView as _, segment_fork, verify_bytes,
     verify_reduced,
 };
 use obelysk_protocol::verifier::bytes::Reader;
-use obelysk_protocol::verifier::earlier_formats::verify_padded;
-use obelysk_protocol::verifier::hiding::{self, boundary_weight};
+use obelysk_protocol::verifier::hiding::{self, boundary_pad_weight};
 use obelysk_protocol::verifier::mode::{MODE_FORKED, Mode};
 use obelysk_protocol::verifier::opening::CombinedProof;
+use obelysk_protocol::verifier::parsed::verify;
 use obelysk_protocol::verifier::proof::{Header, Proof};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
-use obelysk_protocol::verifier::soundness;
+use obelysk_protocol::verifier::ungrouped::verify_padded;
+use obelysk_protocol::verifier::{VerifyError, soundness};
 use obelysk_shard::hiding::{
     BoundaryValues, HidingProver, MaskedSegment, commit_weights, random_rows, register_hidden,
 };
@@ -55,6 +55,7 @@ const SECURITY: SecurityParams = SecurityParams {
     g_seed: 3,
     g_fold: 2,
     g_query: 4,
+    ..SecurityParams::standard(1)
 };
 const SEED: Seed = Seed([8; 32]);
 
@@ -222,7 +223,7 @@ impl SegmentWitness {
             .prove_segment::<Blake2s>(&statement, &SEED, index, committed)
             .unwrap();
         let circuit = statement.circuit(model, index).unwrap();
-        let view = hiding::padded_input::<Blake2s>(
+        let view = hiding::input_with_pads::<Blake2s>(
             model,
             &statement,
             &SEED,
@@ -234,15 +235,7 @@ impl SegmentWitness {
         );
         let transcript = &mut segment_fork::<Blake2s>(&SEED, &statement, index);
         (
-            verify_padded(
-                transcript,
-                &model.into(),
-                MODE_FORKED,
-                &view,
-                index,
-                root,
-                &proof,
-            ),
+            verify_padded(transcript, model, MODE_FORKED, &view, index, root, &proof),
             boundaries,
         )
     }
@@ -457,7 +450,7 @@ fn a_state_shifted_by_a_constant_has_a_different_boundary_value() {
             random,
         )
     };
-    let weight = boundary_weight::<Blake2s>(&SEED, &CASE.lazy_statement(), &CASE.registered, 0);
+    let weight = boundary_pad_weight::<Blake2s>(&SEED, &CASE.lazy_statement(), &CASE.registered, 0);
     assert!(
         shifted_boundary_value(ONE) == honest + ONE - weight
             && shifted_boundary_value(ONE) != honest
@@ -684,7 +677,7 @@ fn models_with_an_epoch_need_the_hiding_prover() {
         Err(JobError::Verify(VerifyError::Input(_)))
     ));
     assert!(matches!(
-        hiding::check_supported(&CASE.registered, 3),
+        obelysk_protocol::verifier::ungrouped::check_supported(&CASE.registered, 3),
         Err(VerifyError::Input(_))
     ));
     let encoder = toy::model(0);

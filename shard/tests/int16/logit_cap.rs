@@ -50,7 +50,7 @@ fn tokens_sampled_without_the_cap_are_rejected() {
     let model = capped_model();
     let mut uncapped = model.clone();
     if let Descriptor::Language(model) = &mut uncapped.descriptor {
-        model.layers[0].set_features(&LayerFeatures::default());
+        model.layers[0].features = LayerFeatures::default();
     }
     let input = input(&uncapped, &[(3, 30)], 1);
     let circuit = build(&model.descriptor, &exp_tables(), &input, 2).unwrap();

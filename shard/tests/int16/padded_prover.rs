@@ -12,9 +12,11 @@ use obelysk_protocol::circuit::{self, Circuit, PublicInput, exp_tables};
 use obelysk_protocol::field::{M31, signed};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, HashSuite};
-use obelysk_protocol::verifier::aggregate::{LazyStatement, segment_before};
-use obelysk_protocol::verifier::groups::{Groups, ProofLayout, assemble};
+use obelysk_protocol::verifier::aggregate::LazyStatement;
+use obelysk_protocol::verifier::boundary::segment_before;
+use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::mode::{MODE_AGGREGATED, MODE_FORKED};
+use obelysk_protocol::verifier::parsed::assemble;
 use obelysk_protocol::verifier::proof::{Header, Proof};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::text::TextOpening;
@@ -75,6 +77,7 @@ impl Registrar {
             g_seed: 0,
             g_fold: 0,
             g_query: 0,
+            ..SecurityParams::standard(1)
         };
         Self::with_security::<S>(model, secret, security)
     }
@@ -199,7 +202,7 @@ impl Registrar {
         let masking = prover.masking(&keys).with_forged_witnesses(&commit);
         let input = witness.public_input.clone();
         let statement = LazyStatement::new::<Blake2s>(model, input, MODE_AGGREGATED).unwrap();
-        let layout = ProofLayout::new(model, &statement.input);
+        let layout = model.layout(statement.input.tokens());
         let groups = || {
             layout.groups().iter().map(|group| {
                 GroupProver::<Blake2s, _>::masked(&masking, group).with_cache_bytes(memory_budget)

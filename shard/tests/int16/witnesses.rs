@@ -13,7 +13,6 @@ use obelysk_protocol::circuit::descriptor::{Descriptor, LayerFeatures};
 use obelysk_protocol::circuit::{self, LayerForm, exp_tables};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
-use obelysk_protocol::verifier::groups::ProofLayout;
 use obelysk_shard::group::{GroupProver, HiddenState, ProofSeed, ProverDevice};
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::witness::int16::{Trace, columns, columns_without_multiplicities};
@@ -108,7 +107,7 @@ fn an_evicted_witness_is_rebuilt_from_its_retained_multiplicities() {
         backend,
         model: &model.load::<Blake2s, _>(),
     }];
-    let layout = ProofLayout::new(registered, &input);
+    let layout = registered.layout(input.tokens());
     let statement = LazyStatement::new::<Blake2s>(registered, input.clone(), 2).unwrap();
     let prover = |cache_bytes: usize| {
         GroupProver::new(&devices, &layout.groups()[0])

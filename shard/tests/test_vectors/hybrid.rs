@@ -6,7 +6,6 @@ use crate::int16::toys::input;
 use crate::joint::JointModel;
 use obelysk_model::toy::{Int16Toy, delta_rule, hybrid, hybrid_features, int16_with_features};
 use obelysk_protocol::circuit::descriptor::HeadOrder;
-use obelysk_protocol::verifier::registration::Registration;
 use std::fs;
 use std::path::Path;
 
@@ -62,7 +61,7 @@ fn the_spans_of_a_hybrid_count_the_padding_of_its_last_block() {
     };
     let model = register(hybrid(&shape), &[2, 4], 1).registered;
     // With a short block, 513 tokens would have 516 rows in place of 640, and longer spans.
-    let spans = |tokens| Registration::from(&model).layout(tokens).spans().count();
+    let spans = |tokens| model.layout(tokens).spans().count();
     assert_eq!(spans(513), spans(640));
     assert!(spans(513) > spans(512));
 }

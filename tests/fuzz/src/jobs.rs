@@ -4,14 +4,15 @@
 use obelysk_coordinator::ProofChecker;
 use obelysk_model::IntegerModel;
 use obelysk_model::toy::{self, DecoderToy};
-use obelysk_node::engine::{Checker as _, Pieces, Verdict, WorkKind};
+use obelysk_node::engine::{Checker as _, GroupWork, Verdict};
 use obelysk_node::group_job::GroupJobSpec;
 use obelysk_node::job_bytes::{Challenge, CommitBlob, JobSpec};
 use obelysk_node::{NodeBackend, NodeSuite};
 use obelysk_protocol::circuit::{Sequence, segment_count};
+use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::proof::MODE_FORKED;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
-use obelysk_shard::registration::register;
+use obelysk_shard::registration::{register, register_groups};
 use std::sync::LazyLock;
 
 /// Output channel counts used to decode a commit: zero, and the toy encoder's.
@@ -39,6 +40,7 @@ impl JobFixture {
             g_seed: 0,
             g_fold: 0,
             g_query: 0,
+            ..SecurityParams::standard(1)
         };
         let registered = register::<NodeSuite, _>(
             &NodeBackend::default(),
@@ -96,6 +98,32 @@ pub static DECODER: LazyLock<JobFixture> = LazyLock::new(|| {
     JobFixture::new(model, ids, vec![Sequence::greedy(2, 1)])
 });
 
+/// The same decoder and job, with a layer group for each segment.
+pub static GROUPED_DECODER: LazyLock<JobFixture> = LazyLock::new(|| {
+    let folder = tempfile::tempdir().expect("a folder");
+    let groups = Groups::from_sizes(vec![1; DECODER.segments()]).expect("valid");
+    let security = DECODER.registered.security;
+    let registered = register_groups::<NodeSuite, _>(
+        &NodeBackend::default(),
+        &DECODER.model,
+        &groups,
+        security,
+        [7; 32],
+        folder.path(),
+        &|_| (),
+    )
+    .expect("registers");
+    JobFixture {
+        model: DECODER.model.clone(),
+        checker: ProofChecker::new(NodeBackend::default(), [registered.clone()]),
+        spec: JobSpec {
+            model: registered.model_id::<NodeSuite>(),
+            ..DECODER.spec.clone()
+        },
+        registered,
+    }
+});
+
 /// Fuzzes job blobs. The first byte selects the kind of blob and the rest is decoded as that kind.
 /// A decoded blob must re-encode to the same bytes.
 pub fn jobs(data: &[u8]) -> bool {
@@ -107,8 +135,8 @@ pub fn jobs(data: &[u8]) -> bool {
             let spec = GroupJobSpec::decode(blob);
             // The checker must return an error for any specification, because these models'
             // security parameters are too weak for any job.
-            let accepted =
-                [&*ENCODER, &*DECODER].map(|fixture| fixture.checker.segments(blob).is_ok());
+            let accepted = [&*ENCODER, &*DECODER]
+                .map(|fixture| fixture.checker.job(blob).and_then(|job| job.plan()).is_ok());
             assert_eq!(accepted, [false; 2]);
             let Ok(spec) = spec else { return false };
             assert_eq!(spec.encode(), blob);
@@ -137,7 +165,7 @@ pub fn jobs(data: &[u8]) -> bool {
 
 /// Splits a blob with a four-byte length prefix off the front of `rest`. If the input is too short,
 /// returns the bytes that remain.
-pub(super) fn take_blob<'a>(rest: &mut &'a [u8]) -> &'a [u8] {
+fn take_blob<'a>(rest: &mut &'a [u8]) -> &'a [u8] {
     let Some((length, after)) = rest.split_first_chunk::<4>() else {
         return std::mem::take(rest);
     };
@@ -147,41 +175,30 @@ pub(super) fn take_blob<'a>(rest: &mut &'a [u8]) -> &'a [u8] {
 }
 
 /// Fuzzes the check of one work item, where all data comes from nodes that may be malicious. The
-/// input is one byte each for the model, the work kind and the segment, then four length-prefixed
+/// input is one byte each for the model, the work kind and the group, then four length-prefixed
 /// blobs: two inputs, the public bytes and the result. Returns whether the checker accepts it.
 pub fn results(data: &[u8]) -> bool {
     let Some(([model, kind, segment], mut rest)) = data.split_first_chunk::<3>() else {
         return false;
     };
-    let fixture = [&*ENCODER, &*DECODER][usize::from(model % 2)];
-    let spec = fixture.spec.encode();
-    let segments = fixture.segments();
-    let segment = usize::from(*segment) % segments;
+    let fixture = [&*ENCODER, &*GROUPED_DECODER][usize::from(model % 2)];
+    let job = fixture
+        .checker
+        .job(&fixture.spec.encode())
+        .expect("the model is known");
+    let groups = fixture.registered.groups().count();
+    let group = usize::from(*segment) % groups;
     // `extra` is the work item's public input, such as its challenge.
     let [before, after, extra, output] = std::array::from_fn(|_| take_blob(&mut rest));
-    if kind % 5 == 4 {
-        // The final stitching step, with the same pieces for every segment. It never succeeds,
-        // because these models' security parameters are too weak for a proof to be published.
-        let [commits, proves, opens] = [before, after, output].map(|piece| vec![piece; segments]);
-        let _ = fixture.checker.challenge(&spec, &commits);
-        let pieces = Pieces {
-            commits: &commits,
-            challenge: extra,
-            proves: &proves,
-            opens: &opens,
-        };
-        return fixture.checker.finish(&spec, pieces).is_ok();
-    }
-    let kind = WorkKind::ALL[usize::from(kind % 5)];
-    // The first segment has no input from a previous segment.
-    let inputs = [before, after];
-    let inputs = if segment == 0 {
-        &inputs[1..]
-    } else {
-        &inputs[..]
+    let works = [GroupWork::Forward, GroupWork::Commit, GroupWork::Prove];
+    let Some(&work) = works.get(usize::from(kind % 5)) else {
+        // The assembly, with the same results for every group. It never succeeds, because these
+        // models' security parameters are too weak for a proof to be published.
+        let _ = job.challenge(&vec![before; groups]);
+        return job.assemble(extra, &vec![after; groups]).is_ok();
     };
-    fixture
-        .checker
-        .check(&spec, kind, segment as u32, inputs, extra, output)
-        == Verdict::Accept
+    // The first group has no input from a previous one.
+    let boundaries = [before, after];
+    let boundaries = &boundaries[usize::from(group == 0)..];
+    job.check(work, group as u32, boundaries, extra, output) == Verdict::Accept
 }

@@ -5,7 +5,6 @@
 //! file to generate the committed seeds and to replay them in every test run. The targets in
 //! `fuzz_targets` start from those seeds.
 
-mod aggregated;
 mod jobs;
 mod joining;
 mod log;
@@ -13,8 +12,7 @@ mod model_files;
 mod proofs;
 mod wire;
 
-pub use aggregated::{AGGREGATED, aggregated};
-pub use jobs::{DECODER, ENCODER, JobFixture, jobs, results};
+pub use jobs::{ENCODER, GROUPED_DECODER, JobFixture, jobs, results};
 pub use joining::{certificates, state, tokens};
 pub use log::log;
 pub use model_files::model_files;
@@ -25,7 +23,7 @@ pub use wire::{frames, messages};
 pub type Target = (&'static str, fn(&[u8]) -> bool);
 
 /// Every target.
-pub const TARGETS: [Target; 12] = [
+pub const TARGETS: [Target; 11] = [
     ("tokens", tokens),
     ("certificates", certificates),
     ("state", state),
@@ -34,7 +32,6 @@ pub const TARGETS: [Target; 12] = [
     ("messages", messages),
     ("jobs", jobs),
     ("results", results),
-    ("aggregated", aggregated),
     ("registered", registered),
     ("proof", proof),
     ("model_files", model_files),

@@ -2,6 +2,7 @@
 
 use super::jobs::{DECODER, ENCODER, JobFixture};
 use obelysk_node::{NodeBackend, NodeSuite};
+use obelysk_protocol::circuit::Segments;
 use obelysk_protocol::circuit::descriptor::{Descriptor, EmbedSpec, Encoder, NormSpec, OutputSpec};
 use obelysk_protocol::circuit::encode::{decode, encode};
 use obelysk_protocol::field::QM31;
@@ -59,6 +60,7 @@ static MODEL: LazyLock<Registered> = LazyLock::new(|| {
         g_seed: 0,
         g_fold: 0,
         g_query: 0,
+        ..SecurityParams::standard(1)
     };
     Registered {
         descriptor: Descriptor::Encoder(encoder),
@@ -86,7 +88,8 @@ fn header_for(model: &Registered, mode: Mode, tokens: usize) -> Vec<u8> {
         ids: (0..tokens as u32).collect(),
         sequences: Vec::new(),
         output: vec![0; WIDTH],
-        roots: [[3; 32], [4; 32]][..model.value_root_count()].to_vec(),
+        roots: [[3; 32], [4; 32]][..model.value_root_count(Segments::new(&model.descriptor, 1))]
+            .to_vec(),
         seed_nonce: 0,
         boundaries: vec![QM31::default()],
     };

@@ -102,9 +102,8 @@ impl Entry {
 
 impl ProofUsage {
     fn from_report(report: &Report, roster: &Roster) -> Self {
-        // `EVERY` includes the aggregated steps of mode 2, which `ALL` omits.
         let kind_by_name = |name: &str| {
-            WorkKind::EVERY
+            WorkKind::OF_GROUP
                 .into_iter()
                 .find(|kind_by_name| kind_by_name.name() == name)
         };

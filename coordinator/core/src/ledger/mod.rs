@@ -159,12 +159,6 @@ impl Ledger {
         &self.records
     }
 
-    /// Returns whether there are records, which a coordinator of log format 1 cannot read.
-    #[must_use]
-    pub fn has_records(&self) -> bool {
-        !self.records.is_empty()
-    }
-
     /// Returns the record of an ended job.
     #[must_use]
     pub fn ended(&self, job: JobId) -> Option<&EndedJob> {
@@ -252,6 +246,15 @@ impl Ledger {
                 segments,
                 unix_s,
             } => {
+                // A stored job that was spread over segments starts again as one group.
+                let is_restarted =
+                    |open: &OpenJob| segments == 1 && open.segments > 1 && open.spec == spec;
+                if let Some(open) = self.open_jobs.get_mut(&job).filter(|it| is_restarted(it)) {
+                    open.segments = segments;
+                    open.accepted.clear();
+                    open.challenge = None;
+                    open.sized.iter_mut().for_each(|(_, bytes)| bytes.clear());
+                }
                 let is_known =
                     self.open_jobs.contains_key(&job) || self.ended_jobs.contains_key(&job);
                 if !is_known && self.open_jobs.len() < MAX_JOBS {

@@ -75,7 +75,6 @@ impl Cluster {
             quarantined: Vec::new(),
             outcomes: BTreeMap::new(),
         };
-        cluster.state.mark_grouped(MODEL);
         (1..=nodes).for_each(|node| cluster.join(NodeId(node), 0));
         cluster
     }
@@ -97,7 +96,6 @@ impl Cluster {
             cores,
             held: BTreeSet::new(),
         });
-        self.state.mark_upgraded(node);
     }
 
     fn send(&mut self, input: Input, max_delay_ms: u64) {
@@ -389,20 +387,13 @@ fn a_node_that_lies_about_the_parents_rows_is_found_and_the_link_is_proved() {
 }
 
 #[test]
-fn links_are_cut_for_the_median_node_and_only_once_all_nodes_can_prove_them() {
+fn links_are_cut_for_the_median_node() {
     let mut cluster = Cluster::new(1, 1);
-    assert_eq!(cluster.state.link_memory(&MODEL), Ok(0));
+    assert_eq!(cluster.state.link_memory(&MODEL), 0);
     for (node, memory_bytes) in [(2, 1 << 30), (3, 64 << 30), (4, 16 << 30)] {
         cluster.join(NodeId(node), memory_bytes);
     }
-    assert_eq!(cluster.state.link_memory(&MODEL), Ok(16 << 30));
+    assert_eq!(cluster.state.link_memory(&MODEL), 16 << 30);
     cluster.state.set_gpu_memory(NodeId(4), 8 << 30);
-    assert_eq!(cluster.state.link_memory(&MODEL), Ok(8 << 30));
-    cluster.apply(Input::NodeJoined {
-        node: NodeId(5),
-        models: BTreeSet::from([MODEL]),
-        cores: 1,
-        held: BTreeSet::new(),
-    });
-    assert_eq!(cluster.state.link_memory(&MODEL), Err(vec![NodeId(5)]));
+    assert_eq!(cluster.state.link_memory(&MODEL), 8 << 30);
 }

@@ -27,7 +27,6 @@ mod writer;
 
 pub use bill::Bill;
 pub(crate) use decoding::decoding_of;
-#[doc(hidden)]
 pub use decoding::given_completion;
 pub(crate) use encryption::require_key;
 pub use encryption::{DataKey, create_encrypted, wrapped_key};
@@ -36,7 +35,6 @@ pub use erased::{erased, mark_for_erasure, overwrite};
 pub(crate) use files::{Appender, LogFiles};
 pub use line::{Answer, Body, Kind, Line, body_hash, leaf};
 pub(crate) use line::{BodyExtension, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED};
-#[doc(hidden)]
 pub use obelysk_response::reply::AnswerDecoding;
 pub(crate) use reader::{WholeBody, for_each_stored, line_of, texts_with_key, whole_bodies};
 pub use reader::{bodies, complete_lines, texts};

@@ -15,7 +15,6 @@ use obelysk_protocol::verifier::Checkpoint;
 use std::collections::BTreeMap;
 
 /// A continued proof that its prover has verified.
-#[doc(hidden)]
 pub struct ContinuedProof {
     /// The bytes of all links.
     pub proof: Vec<u8>,
@@ -24,7 +23,6 @@ pub struct ContinuedProof {
 }
 
 /// The reason why a prover returned no continued proof.
-#[doc(hidden)]
 #[derive(Debug)]
 pub enum ContinueError {
     /// It cannot make any now, for a reason that clients see. The answer gets a proof of format 4.

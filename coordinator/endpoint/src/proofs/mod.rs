@@ -26,12 +26,9 @@ mod storage;
 mod worker;
 
 pub(crate) use archive::MAX_LISTED_PROOFS;
-#[doc(hidden)]
 pub use backlog::{Backlog, ProofQueue, ProofShape};
 pub use batch::{Batch, Batching};
-#[doc(hidden)]
 pub use compressed::{Compression, compressions};
-#[doc(hidden)]
 pub use continued::{ContinueError, ContinuedProof};
 pub use forget::forget_texts;
 pub(crate) use forget::{delete_local_files, plan_erasure};

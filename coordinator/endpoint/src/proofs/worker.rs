@@ -78,7 +78,6 @@ pub trait Prover: Send {
     ///
     /// # Errors
     /// The reason why not, which clients see.
-    #[doc(hidden)]
     fn check_continued(&self, _model: &ServedModel) -> Result<(), String> {
         Err(CANNOT_CONTINUE.to_owned())
     }
@@ -87,7 +86,6 @@ pub trait Prover: Send {
     ///
     /// # Errors
     /// As [`Self::prove`], or the prover cannot make any now.
-    #[doc(hidden)]
     fn prove_continued(
         &mut self,
         _model: &Model,
@@ -102,7 +100,6 @@ pub trait Prover: Send {
     ///
     /// # Errors
     /// As [`Self::prove`].
-    #[doc(hidden)]
     fn prove_compressed(
         &mut self,
         _model: &Model,

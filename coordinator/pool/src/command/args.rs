@@ -376,7 +376,7 @@ pub struct AssetArgs {
     #[arg(long, value_name = "TOKENS")]
     pub cap: String,
     /// Minimum deposit, in tokens. It cannot be changed later.
-    #[arg(long = "min-deposit", alias = "least", value_name = "TOKENS")]
+    #[arg(long = "min-deposit", value_name = "TOKENS")]
     pub least: String,
     /// The pool, node and paying account.
     #[command(flatten)]

@@ -43,10 +43,10 @@ pub async fn owner_screener_and_depositor_permissions_are_enforced(world: &Walle
             .run_as_account(account, &format!("pool {line} {pool}"))
             .await
     };
-    let register = "register --token STRK --cap 10 --least 1";
+    let register = "register --token STRK --cap 10 --min-deposit 1";
     assert_fails(run_as(1, register).await, "only the pool's owner");
     assert_fails(
-        run_as(0, "register --token 0x2a --cap 10 --least 1").await,
+        run_as(0, "register --token 0x2a --cap 10 --min-deposit 1").await,
         "no token",
     );
     for (line, sent) in [

@@ -109,7 +109,7 @@ impl WalletFixture {
             world
                 .run_as_account(
                     0,
-                    &format!("pool register --token {token} --cap 100000 --least 0.5"),
+                    &format!("pool register --token {token} --cap 100000 --min-deposit 0.5"),
                 )
                 .await
                 .expect("registers");

@@ -3,7 +3,6 @@
 
 mod host;
 mod hostile;
-mod log_format;
 mod loopback;
 mod machine;
 mod simulator;

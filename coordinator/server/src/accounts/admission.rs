@@ -12,9 +12,6 @@ use super::state::{Accounts, JobRecord, job_key};
 use super::task_jobs::{self, TaskJob};
 use crate::records::Transaction;
 
-/// The limit on jobs in progress in log format 1. Its members would ignore further jobs.
-const FORMAT_1_MAX_JOBS: usize = 64;
-
 /// A credential has used up one of its monthly quotas.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
@@ -43,11 +40,6 @@ pub(crate) enum JobRefusal {
     TooMany(usize),
     #[error("another credential has submitted this job with the same key; choose a random key")]
     OtherOwner,
-    #[error(
-        "a job's owner cannot be stored until every coordinator is newer than release 0.2.0, so a \
-         detached job could not be fetched; submit it without --detach"
-    )]
-    NotDurable,
     #[error(
         "this credential has {0} of proofs waiting to be fetched, which is its limit; fetch some with \
          `obelysk cluster job fetch`, or submit without --detach"
@@ -115,7 +107,6 @@ impl Accounts {
         let quota = self.check_quota(job.owner);
         let max_jobs = self.limits(job.owner).max_jobs as usize;
         let owner_name = self.name(job.owner);
-        let is_durable = self.records.is_durable();
         // This lock also makes counting and taking a slot one step.
         let mut records = self.records.lock();
         // A job is in the ledger before its slot is dropped, so in this order none is missed.
@@ -136,9 +127,7 @@ impl Accounts {
             if own >= max_jobs {
                 return Err(JobRefusal::TooManyOwn(own));
             }
-            if !may_take(MAX_JOBS, open.len(), own)
-                || !is_durable && open.len() >= FORMAT_1_MAX_JOBS
-            {
+            if !may_take(MAX_JOBS, open.len(), own) {
                 return Err(JobRefusal::TooMany(open.len()));
             }
             // The ledger may have forgotten an earlier job with this id.

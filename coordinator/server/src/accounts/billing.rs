@@ -11,7 +11,6 @@ use obelysk_coordinator_core::JobId;
 use obelysk_coordinator_core::ledger::{JobOutcome, Ledger, MAX_RECORDS};
 use obelysk_net::identity::{Id, unix_now};
 use obelysk_net::service::accounts::{DailyUsage, Limits, Usage};
-use obelysk_net::service::task_jobs::Spent;
 use obelysk_net::service::teams::Rules;
 use obelysk_net::watch::WatchExt as _;
 use serde::{Deserialize, Serialize};
@@ -180,13 +179,6 @@ impl Accounts {
         if let Some(owner) = self.owner_of(job) {
             self.charge(owner, model, usage);
         }
-    }
-
-    /// Bills a task that belongs to no job.
-    pub(crate) fn charge_time(&self, owner: Owner, spent: Spent) {
-        let mut usage = Usage::default();
-        (usage.cpu_us, usage.gpu_us) = (spent.cpu_us, spent.gpu_us);
-        self.charge(owner, None, &usage);
     }
 
     /// Bills the fee of a proof's submission, unless that is done. The next leader may report it again, and so

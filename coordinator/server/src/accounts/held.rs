@@ -73,9 +73,6 @@ impl Accounts {
         records: &Transaction<'_>,
         owner: Owner,
     ) -> Result<(), JobRefusal> {
-        if !self.records.is_durable() && owner != Owner::Administrator {
-            return Err(JobRefusal::NotDurable);
-        }
         let held = self.held_proofs(records);
         let total = |proofs: &[(Owner, u64)]| {
             proofs

@@ -25,11 +25,6 @@ enum RequestError {
          number of jobs at most {MAX_JOBS}"
     )]
     OutOfRange,
-    #[error(
-        "limits cannot be stored until every coordinator has been reached and is newer than \
-         release 0.2.0; upgrade or remove the others (`obelysk coordinator members`)"
-    )]
-    NotDurable,
     #[error(transparent)]
     Log(#[from] ProposeError),
     #[error("this coordinator does not know that request; upgrade it")]
@@ -123,9 +118,6 @@ async fn set_limits(
         || limits.max_jobs > MAX_JOBS
     {
         return Err(RequestError::OutOfRange);
-    }
-    if !accounts.records.is_durable() {
-        return Err(RequestError::NotDurable);
     }
     let team = accounts.team_of(client).to_string();
     Ok(accounts.store(&team, &limits).await?)

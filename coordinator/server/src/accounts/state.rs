@@ -87,11 +87,6 @@ impl Accounts {
         client.map_or_else(|| owner.to_string(), |client| client.name.clone())
     }
 
-    /// Returns whether records survive this leader.
-    pub(crate) fn is_durable(&self) -> bool {
-        self.records.is_durable()
-    }
-
     /// Sets a record, and waits until it is committed.
     pub(crate) async fn store<T: Record + Sync>(
         &self,

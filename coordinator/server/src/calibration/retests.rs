@@ -34,7 +34,7 @@ pub(crate) fn find(records: &Records, key: NodeKeyId) -> Option<Retest> {
 /// Returns whether a node can be given a retest that later leaders will know of. If the table is
 /// full, the records of keys that can no longer join are removed first.
 pub(crate) fn can_grant(records: &Records, admissions: &Admissions, key: NodeKeyId) -> bool {
-    if !records.is_durable() || find(records, key).is_some() {
+    if find(records, key).is_some() {
         return false;
     }
     let keys = records.lock().keys_from::<Retest>("");

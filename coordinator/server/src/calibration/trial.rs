@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use obelysk_net::engine::{Trial, Verdict, WorkKind};
+use obelysk_net::engine::{GroupWork, Trial, Verdict, WorkKind};
 use obelysk_net::error::TransportError;
 use obelysk_net::identity::NodeKeyId;
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
@@ -231,8 +231,8 @@ struct Step {
 }
 
 impl CalibrationRun<'_> {
-    /// Runs the forward and commit steps of every segment, derives the challenge from the
-    /// commitments, and then runs the prove and open steps of every segment.
+    /// Runs the forward and commit steps of every group, derives the challenge from the
+    /// commitments, and then runs the prove steps.
     async fn run(&mut self) -> Outcome<()> {
         let mut hidden_states: Vec<Vec<u8>> = Vec::new();
         let mut commits: Vec<Vec<u8>> = Vec::new();
@@ -269,24 +269,16 @@ impl CalibrationRun<'_> {
             Err(failure) => return Ok(Err(failure)),
         };
         for segment in 0..self.trial.segments {
-            let mut inputs = inputs_of(&hidden_states, segment);
+            let inputs = inputs_of(&hidden_states, segment);
             let expected = hidden_states.get(segment as usize).cloned();
             let prove = Step {
                 kind: WorkKind::Prove,
                 segment,
-                inputs: inputs.clone(),
+                inputs,
                 expected,
                 public_input: public_input.clone(),
             };
-            inputs.push(try_step!(self.run_step(prove)));
-            let open = Step {
-                kind: WorkKind::Open,
-                segment,
-                inputs,
-                expected: None,
-                public_input: public_input.clone(),
-            };
-            try_step!(self.run_step(open));
+            try_step!(self.run_step(prove));
         }
         Ok(Ok(()))
     }
@@ -342,10 +334,11 @@ impl CalibrationRun<'_> {
         let checker = self.shared.checker.clone();
         let check = move || {
             let inputs: Vec<&[u8]> = inputs.iter().chain(&expected).map(Vec::as_slice).collect();
-            (
-                checker.check(&spec, kind, segment, &inputs, &public_input, &done.output),
-                done.output,
-            )
+            let verdict = match checker.job(&spec).ok().zip(GroupWork::from_kind(kind)) {
+                Some((job, work)) => job.check(work, segment, &inputs, &public_input, &done.output),
+                None => Verdict::Reject("the coordinator cannot check this trial".to_owned()),
+            };
+            (verdict, done.output)
         };
         let panicked = |_| {
             (
@@ -375,7 +368,8 @@ impl CalibrationRun<'_> {
         let work = move || {
             let commits: Vec<&[u8]> = commits.iter().map(Vec::as_slice).collect();
             checker
-                .challenge(&spec, &commits)
+                .job(&spec)
+                .and_then(|job| job.challenge(&commits))
                 .map_err(|e| e.to_string())
         };
         tokio::task::spawn_blocking(work)

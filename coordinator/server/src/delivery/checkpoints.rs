@@ -14,7 +14,6 @@ pub struct Checkpoints {
 }
 
 /// The cost of a finished submission.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Fee {
     /// The hash of its last transaction, which identifies it.
@@ -31,14 +30,12 @@ pub(super) struct SaveRequest {
 
 impl Checkpoints {
     /// Returns the id of the proof's job.
-    #[doc(hidden)]
     #[must_use]
     pub const fn job(&self) -> [u8; 32] {
         self.job
     }
 
     /// Returns the place for the fee that the job's owner is billed.
-    #[doc(hidden)]
     #[must_use]
     pub fn fee(&self) -> Arc<OnceLock<Fee>> {
         self.fee.clone()

@@ -58,14 +58,12 @@ pub trait Destination: Send + Sync + 'static {
     }
 
     /// Returns whether [`Destination::prepare`] does anything for this model's proofs.
-    #[doc(hidden)]
     fn prepares(&self, _model: &[u8; 32]) -> bool {
         false
     }
 
     /// Does the work that precedes sending a job's proof, while earlier proofs are being sent. A failure is
     /// met again when it is the proof's turn.
-    #[doc(hidden)]
     fn prepare(
         &self,
         _job: [u8; 32],

@@ -238,7 +238,7 @@ mod tests {
         assert_eq!(bill(&known, Some(1), 0, 6), [0, 1]);
         assert_eq!(bill(&known, Some(1), 3, 8), [0, 2]);
         assert_eq!(bill(&known, Some(2), 0, 5), [10, 5]);
-        // Clients of release 0.2.0 send no id.
+        // A client without a source of randomness sends no id.
         assert_eq!(bill(&known, None, 0, 5), [10, 5]);
         assert_eq!(bill(&known, None, 3, 8), [0, 3]);
         assert_eq!(bill(&known, None, 0, 5), [10, 5]);

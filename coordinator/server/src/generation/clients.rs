@@ -63,11 +63,7 @@ pub(crate) async fn serve_generate(
         return service::send(send, &refusal, &[]).await;
     }
     if let Err(error) = shared.accounts.check_quota(owner) {
-        let refusal = if request.knows_quotas {
-            Update::OverQuota(error.to_string())
-        } else {
-            Update::Failed(error.to_string())
-        };
+        let refusal = Update::OverQuota(error.to_string());
         return service::send(send, &refusal, &[]).await;
     }
     shared
@@ -135,7 +131,7 @@ pub(crate) async fn serve_generate(
             _ = gate.wait_until(|gate| matches!(gate, SchedulerGate::Closed(_))) => None,
         };
         let mut update = match update.map(|update| demand.explain(update)) {
-            // The client may be of an earlier release, which cannot read this frame.
+            // Only scoring is worth another attempt.
             Some(Update::Unavailable(reason)) if !is_scoring => Update::Failed(reason),
             Some(update) => update,
             None => return Ok(()),

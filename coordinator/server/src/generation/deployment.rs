@@ -318,36 +318,12 @@ impl Deployment {
         }
     }
 
-    /// Fails the sequences whose chunks the last stage would not understand.
-    fn refuse_on_old_node(&mut self, hosts: &Hosts) {
-        for replica in &mut self.replicas {
-            let host = replica.route().pop().and_then(|hop| hosts.get(&hop.host));
-            let Some(host) = host else {
-                continue;
-            };
-            let refused = replica
-                .unfinished()
-                .filter_map(|(sequence, prompt)| Some((sequence, host.missing_ability(prompt)?)));
-            for (sequence, ability) in refused.collect::<Vec<_>>() {
-                replica.release(sequence);
-                if let Some(listener) = self.running.remove(&sequence) {
-                    listener.send(Update::Failed(format!(
-                        "node {} holds the model's head, but its release cannot {ability}: \
-                         upgrade it",
-                        host.caller.name
-                    )));
-                }
-            }
-        }
-    }
-
     /// Makes all progress that is possible now: updates the routes, admits prompts and sends passes.
     pub(super) fn advance(&mut self, hosts: &Hosts) {
         self.follow_layout(hosts);
         self.advance_moves(hosts);
         self.advance_exports(hosts);
         self.admit(hosts);
-        self.refuse_on_old_node(hosts);
         for replica in &mut self.replicas {
             let records = replica.records.drain(..);
             records.for_each(|record| self.history.push(record));

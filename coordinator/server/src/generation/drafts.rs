@@ -78,8 +78,8 @@ impl Drafter {
             return None;
         };
         let mut prompt = text.clone();
-        // The decoding was checked only against the other model, and this one's stages may be too old
-        // for it. A draft is only a guess, so the same noise will do.
+        // The decoding was checked only against the other model.
+        // A draft is only a guess, so the same noise will do.
         prompt.decoding_words = None;
         prompt.max_tokens = (text.max_tokens - 1).min(text.completion.len() + self.length);
         self.requested_at = Some(Instant::now());

@@ -81,8 +81,6 @@ pub(super) enum Event {
     ListWitnesses {
         model: ModelId,
         rows: usize,
-        /// Whether the text has a decoding that earlier releases cannot apply.
-        has_decoding: bool,
         reply: oneshot::Sender<Vec<(HostId, NodeKeyId)>>,
     },
     /// Sends a witness a pass. If it fails, `reply` is dropped.

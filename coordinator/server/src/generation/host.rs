@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use obelysk_net::identity::Id;
-use obelysk_net::service::generate::Prompt;
 use obelysk_net::service::stages::{GenerationMemory, ToNode};
 use tokio::sync::mpsc;
 
@@ -35,22 +34,8 @@ pub(super) struct Host {
     pub(super) gpus: u16,
     /// Whether the node wants no stage.
     pub(super) only_proves: bool,
-    /// The GPUs on which it generates, which release 0.2.0 and earlier do not report.
+    /// The GPUs on which it generates, if any.
     pub(super) generation: Option<GenerationMemory>,
-    /// Whether the node can be the last stage for a text that is scored.
-    pub(super) can_score: bool,
-    /// Whether it can be the last stage for tokens that are chosen from masks.
-    pub(super) can_mask: bool,
-    /// Whether it can be the last stage for a prompt with any decoding.
-    pub(super) can_decode: bool,
-    pub(super) can_verify_drafts: bool,
-    /// Whether it can start a sequence from the rows of another.
-    pub(super) can_fork: bool,
-    /// Whether it can be a stage of two routes, with different segments.
-    pub(super) can_keep_stages: bool,
-    /// Whether the node understands [`ToNode::Admit`].
-    pub(super) can_admit: bool,
-    pub(super) can_rerun: bool,
     pub(super) latency: Latency,
     /// Whether the node is shutting down, and waits for its requests to move.
     pub(super) is_draining: bool,
@@ -65,17 +50,6 @@ pub(super) struct Host {
 }
 
 impl Host {
-    /// Returns what the node's release cannot do, if it cannot be this prompt's last stage.
-    pub(super) fn missing_ability(&self, prompt: &Prompt) -> Option<&'static str> {
-        if prompt.decoding_words.is_some() && !self.can_decode {
-            return Some("apply this request's options of decoding");
-        }
-        if prompt.scoring.is_some() && !self.can_score {
-            return Some("score");
-        }
-        (prompt.is_masked && !self.can_mask).then_some("follow a schema")
-    }
-
     /// Returns whether two nodes are in one process, and so have the same files and cached states.
     pub(super) fn shares_process(&self, other: &Self) -> bool {
         self.process.is_some() && self.process == other.process

@@ -35,7 +35,7 @@ impl HybridCaches {
     pub(super) fn new(model: &Int16Model, row_bytes: u64, saved_bytes: u64) -> Self {
         let of_layer = |layer: &Int16Layer| SegmentBytes {
             per_row: u64::from(layer.has_attention()) * row_bytes,
-            fixed: layer.features().delta_rule.as_ref().map_or(0, state_bytes),
+            fixed: layer.features.delta_rule.as_ref().map_or(0, state_bytes),
         };
         let layers = model.layers.iter().map(of_layer);
         let segments = std::iter::once(SegmentBytes::default()).chain(layers);

@@ -567,7 +567,7 @@ impl Layout {
                 "another node of the machine is about to take over its GPUs".to_owned()
             }
             None if hosts.is_empty() => {
-                "those that are connected run an earlier release; upgrade them".to_owned()
+                "those that are connected have not offered their memory yet".to_owned()
             }
             None => "none has it; push it with `obelysk model push`, and check the nodes' disks \
                      and `fetch_models_bytes`"

@@ -172,10 +172,6 @@ pub(super) struct Pipeline {
     pub(super) records: Vec<Provenance>,
     /// Whether the route is being replaced, and only runs the sequences that it has.
     pub(super) is_retiring: bool,
-    /// Whether every stage can verify drafts.
-    pub(super) can_speculate: bool,
-    /// Whether every stage can start a sequence from the rows of another.
-    pub(super) can_fork: bool,
     pub(super) draft_requests: Vec<DraftRequest>,
     /// Source of pass numbers.
     counter: u64,
@@ -194,8 +190,6 @@ impl Pipeline {
             released: Vec::new(),
             records: Vec::new(),
             is_retiring: false,
-            can_speculate: false,
-            can_fork: false,
             draft_requests: Vec::new(),
             counter: 0,
             pass_key: RandomState::new(),
@@ -600,11 +594,7 @@ impl Pipeline {
 
     /// Returns the most draft tokens that a sequence may have now.
     fn draft_limit(&self) -> usize {
-        if self.can_speculate {
-            MAX_DRAFT_ROWS / self.running_count().max(1)
-        } else {
-            0
-        }
+        MAX_DRAFT_ROWS / self.running_count().max(1)
     }
 
     /// Requests from the last stage the missing lists of the tokens that the chunk's rows predict,

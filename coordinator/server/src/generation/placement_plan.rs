@@ -100,7 +100,6 @@ pub struct PlacementPlan {
     /// The number of tokens for which every stage has host memory.
     pub max_tokens: usize,
     /// The most texts of the planned length that one route generates at once.
-    #[doc(hidden)]
     pub max_texts: usize,
 }
 

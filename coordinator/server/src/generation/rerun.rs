@@ -201,7 +201,6 @@ impl Rerun {
             let event = Event::ListWitnesses {
                 model,
                 rows: record.rows,
-                has_decoding: record.text.decoding_words.is_some(),
                 reply,
             };
             self.shared.generation.send(event).await;

@@ -9,7 +9,7 @@ use obelysk_protocol::circuit::{Sampling, segment_count};
 use obelysk_protocol::verifier::registered::Registered;
 
 use super::hybrid_caches::HybridCaches;
-use crate::model_format::layer_groups;
+use crate::groups::layer_groups;
 
 /// The weights of a model up to this size are moved between nodes whenever that helps.
 const FREELY_MOVED_BYTES: u64 = 64 << 20;
@@ -258,13 +258,13 @@ fn segment_bytes(model: &Int16Model) -> Vec<u64> {
     let attention_rows =
         2 * u64::from(model.head_dim) * (u64::from(model.heads) + u64::from(model.kv_heads));
     let layers = model.layers.iter().map(|layer| {
-        let [gate, down] = model
-            .feed_forward_sides(layer)
+        let [gate, down] = layer
+            .feed_forward_sides(model)
             .map(|shape| WEIGHT_BYTES * shape.inputs as u64 * shape.outputs as u64);
         let feed_forward = gate * (1 + u64::from(layer.gated.is_some())) + down;
         u64::from(layer.has_attention()) * matrix_bytes(attention_rows)
             + u64::from(layer.has_feed_forward()) * feed_forward
-            + matrix_bytes(3 * u64::from(layer.features().dense_channels()))
+            + matrix_bytes(3 * u64::from(layer.features.dense_channels()))
             + hybrid_bytes(model, layer)
     });
     let position_rows = if model.learned_positions {
@@ -287,7 +287,7 @@ fn hybrid_bytes(model: &Int16Model, layer: &Int16Layer) -> u64 {
         FeatureMatrix::DeltaOutput,
         FeatureMatrix::OutputGate,
     ];
-    (model.feature_matrices(layer).iter())
+    (layer.feature_matrices(model).iter())
         .filter(|(kind, _)| large.contains(kind))
         .map(|(_, shape)| WEIGHT_BYTES * shape.inputs as u64 * shape.outputs as u64)
         .sum()

@@ -38,17 +38,8 @@ pub(crate) async fn serve(
             memory_bytes,
             weight_bytes,
             sequence_bytes,
-            can_score,
-            can_mask,
-            can_decode,
-            can_prove_groups,
             gpu_bytes,
-            can_verify_drafts,
             has_gpu,
-            can_fork,
-            can_keep_stages,
-            can_admit,
-            can_rerun,
             gpus,
             process,
             only_proves,
@@ -68,9 +59,7 @@ pub(crate) async fn serve(
     let description = Command::DescribeNode {
         node: caller.node,
         gpu_bytes: gpu_bytes.unwrap_or(0),
-        // Release 0.2.0 does not say how many it has.
         gpus: gpus.unwrap_or(1),
-        can_prove_groups,
     };
     let _ = shared.send_command(description).await;
     let speed = shared.ask(|reply| Command::GetNodeSpeed {
@@ -97,14 +86,6 @@ pub(crate) async fn serve(
         gpus: gpus.unwrap_or(0),
         only_proves,
         generation,
-        can_score,
-        can_mask,
-        can_decode,
-        can_verify_drafts,
-        can_fork,
-        can_keep_stages,
-        can_admit,
-        can_rerun,
         is_draining: false,
         queued_bytes: queued_bytes.clone(),
         models,

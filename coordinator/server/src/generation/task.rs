@@ -32,8 +32,8 @@ const MAX_EVENTS: usize = 256;
 /// Interval between checks for timeouts and placement changes.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Starts the task. `connected_nodes` counts all nodes, including those of earlier releases,
-/// which open no stage stream.
+/// Starts the task. `connected_nodes` counts all nodes, including those
+/// that have not opened a stage stream.
 pub(crate) fn start_generation(
     config: &CoordinatorConfig,
     gate: watch::Receiver<SchedulerGate>,
@@ -246,14 +246,9 @@ impl GenerationTask {
                     let _ = reply.send(deployment.history.take(owner, &texts));
                 }
             }
-            Event::ListWitnesses {
-                model,
-                rows,
-                has_decoding,
-                reply,
-            } => {
+            Event::ListWitnesses { model, rows, reply } => {
                 if let Some(deployment) = self.deployments.get(&model) {
-                    let _ = reply.send(deployment.witnesses(rows, has_decoding, &self.hosts));
+                    let _ = reply.send(deployment.witnesses(rows, &self.hosts));
                 }
             }
             Event::Rerun { model, pass, reply } => {

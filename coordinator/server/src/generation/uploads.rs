@@ -8,7 +8,6 @@ use obelysk_net::service::generate::Prompt;
 use obelysk_net::service::stages::Upload;
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
-use obelysk_protocol::circuit::descriptor::MAX_TOKENS;
 use obelysk_protocol::circuit::padded::{announced_class, unpadded};
 use obelysk_protocol::circuit::short_block::ShortBlock;
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
@@ -25,15 +24,15 @@ use super::rerun::{Rerun, StatedMasks};
 use super::timeouts::Timeouts;
 use crate::accounts::Owner;
 use crate::commands::ForwardResults;
-use crate::model_format::layer_groups;
+use crate::groups::layer_groups;
 use crate::shared::Shared;
 
 /// Number of cached states whose nodes are remembered: 64 jobs in progress, of 128 groups each.
 const MAX_CACHED_STATES: usize = 8192;
 
 /// Returns the first forward results of a job that is about to open, each with the node that
-/// produced it. Without layer groups, the results are in the store and belong to the job. Returns
-/// none if the current stages did not generate the job's texts for its owner.
+/// produced it. Returns none if
+/// the current stages did not generate the job's texts for its owner.
 pub(crate) async fn forward_results(
     shared: &Arc<Shared>,
     _owner: crate::accounts::Owner,
@@ -61,11 +60,8 @@ pub(crate) async fn forward_results(
     let on_failure = Some(rerun.prepare().await);
     let registered = shared.checker.registration(&model);
     let has_groups = registered.as_deref().and_then(layer_groups).is_some();
-    // Stages save the states between layers, but without groups a long text also needs those between
-    // passes.
     // With hidden weights, a forward result also has a salt from the job's permit.
-    let has_states = (has_groups || input.tokens() <= MAX_TOKENS)
-        && registered.is_some_and(|registered| registered.epoch.is_none());
+    let has_states = has_groups && registered.is_some_and(|registered| registered.epoch.is_none());
     // No stage has computed the filler of a padded statement.
     let mut exported = if has_states && announced_class(&input).is_none() {
         export(shared, job, owner, model, &input).await
@@ -73,9 +69,6 @@ pub(crate) async fn forward_results(
         ForwardResults::default()
     };
     exported.on_failure = on_failure;
-    if !has_groups {
-        return exported;
-    }
     let mut cached = shared
         .generation
         .cached_states

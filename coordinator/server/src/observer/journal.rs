@@ -145,8 +145,8 @@ pub const TAKEN_OVER: &str = "taken_over";
 /// Event name for a result that was accepted before a takeover and remains valid.
 pub const CARRIED_OVER: &str = "stands";
 
-/// Event name for the start of a step of the aggregated opening, which all nodes compute together
-/// in mode 2. The first step invalidates the nodes' contributions to any earlier attempt.
+/// Event name, only in stored logs, for the start of a step that all nodes computed together.
+/// The first step invalidates the nodes' contributions to any earlier attempt.
 pub const JOINING: &str = "joining";
 
 /// Returns the text of a [`JOINING`] event.

@@ -73,8 +73,7 @@ pub struct Metrics {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MetricsSnapshot {
     pub(crate) jobs: [u32; JobState::ALL.len()],
-    /// Work items by kind, then by phase. `WorkKind::EVERY` includes the aggregated opening of mode
-    /// 2, which `WorkKind::ALL` omits.
+    /// Work items by kind, then by phase.
     pub(crate) items: [[u32; ItemPhase::ALL.len()]; WorkKind::EVERY.len()],
     pub(crate) nodes: [u32; NodeState::ALL.len()],
     pub(crate) cores: u32,

@@ -369,6 +369,24 @@ impl Observer {
         }
     }
 
+    /// Records that a job that was taken over starts again as one group, without any results.
+    pub(super) fn on_restart(&self, job: JobId) {
+        let inner = &mut *self.inner();
+        let record = inner.jobs.entry(job).or_default();
+        record.summary = JobSummary {
+            segments: 1,
+            accepted: [0; 4],
+            ..record.summary
+        };
+        let entry = Entry {
+            event: journal::TAKEN_OVER.to_owned(),
+            job: Some(record.summary),
+            text: "the job starts again as one group".to_owned(),
+            ..Entry::default()
+        };
+        self.log(record, job, entry);
+    }
+
     /// Records that this coordinator resumes a job. Logs every accepted result again, because this
     /// coordinator may have seen none of them. Blocks on disk I/O.
     pub(super) fn on_takeover(
@@ -392,12 +410,13 @@ impl Observer {
             submitted_unix_s,
             ..JobSummary::default()
         };
-        for (work, result) in &open.accepted {
+        for (work, result) in open
+            .accepted
+            .iter()
+            .filter(|(work, _)| work.kind <= WorkKind::Prove)
+        {
             update_accepted(&mut record.summary, work.kind, |done| done + 1);
-            // Steps of the aggregated opening (mode 2) sort after `Open`, so `min` counts their
-            // time as openings.
-            record.summary.core_us[usize::from(work.kind.min(WorkKind::Open).code())] +=
-                result.core_us;
+            record.summary.core_us[usize::from(work.kind.code())] += result.core_us;
         }
         let summary = record.summary;
         let text = format!("{} results stand", open.accepted.len());
@@ -504,9 +523,7 @@ impl Observer {
                         .core_seconds
                         .get_or_create(&metrics::kind_label(work.kind))
                         .inc_by(lease.core_us as f64 / 1e6);
-                    // Aggregated steps are counted as openings.
-                    record.summary.core_us[usize::from(work.kind.min(WorkKind::Open).code())] +=
-                        lease.core_us;
+                    record.summary.core_us[usize::from(work.kind.code())] += lease.core_us;
                     let wall_ms = u64::try_from(
                         lease
                             .wall_time
@@ -523,9 +540,6 @@ impl Observer {
                     let totals = inner.node_totals.entry(*node).or_default();
                     totals.accepted += 1;
                     totals.core_us += lease.core_us;
-                } else if work.kind == WorkKind::Open && entry.epoch == 0 {
-                    // A layer group is opened by its prove item, so this kind costs nothing.
-                    inner.costs.add(record.summary.model.0, work.kind, 0, 0);
                 }
                 "accepted"
             }
@@ -539,15 +553,6 @@ impl Observer {
             }
             JobEvent::Challenged => "challenged",
             JobEvent::Finishing => "finishing",
-            JobEvent::Joining { number } => {
-                describe(
-                    &mut entry,
-                    None,
-                    None,
-                    &journal::aggregated_step_text(*number),
-                );
-                journal::JOINING
-            }
             JobEvent::Disputed { work, node, reason } => {
                 count_outcome(work.kind, "disputed");
                 describe(&mut entry, Some(work), Some(node), reason);
@@ -778,12 +783,13 @@ fn lease_phase_span(phase: &'static str, job: JobId, work: Work, epoch: u64, nod
     }
 }
 
-/// Updates a job's count of accepted items of one kind. Steps of the aggregated opening are not
-/// counted.
+/// Updates a job's count of accepted items of one kind. A piece includes its group's opening, so it
+/// counts as both.
 fn update_accepted(summary: &mut JobSummary, kind: WorkKind, update: impl Fn(u32) -> u32) {
     if let Some(accepted) = summary.accepted.get_mut(usize::from(kind.code())) {
         *accepted = update(*accepted);
     }
+    summary.accepted[WorkKind::Open as usize] = summary.accepted[WorkKind::Prove as usize];
 }
 
 /// Returns the milliseconds since the Unix epoch.

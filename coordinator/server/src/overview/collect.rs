@@ -86,7 +86,9 @@ pub(super) fn coordinators(shared: &Shared) -> Overview {
                         .clock_offsets
                         .get(member.id())
                         .filter(|_| own.leads),
-                    log_format: peer.log_format,
+                    log_format: peer
+                        .is_live
+                        .then_some(obelysk_coordinator_consensus::LOG_FORMAT),
                     storage: if is_own {
                         own.storage
                     } else {

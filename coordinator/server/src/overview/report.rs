@@ -49,7 +49,6 @@ pub struct Overview {
     /// The credentials that have jobs in progress, or usage in this month.
     pub credentials: Vec<CredentialLoad>,
     /// The clients whose credentials end soon or have just ended, the earliest first.
-    #[doc(hidden)]
     pub expiring_clients: Vec<ExpiringClient>,
     /// Number of retained proofs in each state of their submission to a contract.
     pub submissions: BTreeMap<String, u64>,
@@ -86,7 +85,7 @@ pub struct CoordinatorStatus {
     pub clock_offset_s: Option<i64>,
     /// The newest format of the log that it reads, if that is known.
     pub log_format: Option<u32>,
-    /// Its storage. Nothing is known if it is away, or runs release 0.2.0 or earlier.
+    /// Its storage. Nothing is known if it is away.
     pub storage: Storage,
 }
 
@@ -136,7 +135,6 @@ pub struct JoinTokens {
 }
 
 /// A client whose credential needs an administrator's attention.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]

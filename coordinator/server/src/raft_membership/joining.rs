@@ -16,7 +16,6 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use obelysk_coordinator_blobs::Blobs;
-use obelysk_coordinator_consensus::LOG_FORMAT;
 use obelysk_coordinator_core::ledger::SharedLedger;
 use obelysk_coordinator_identity::{AdmissionError, Authority};
 use obelysk_coordinator_raft::RaftConsensus;
@@ -172,22 +171,9 @@ pub(crate) async fn promote_learners(shared: Weak<Shared>) {
             remove_former_selves(&raft, voter).await;
         }
         for learner in &membership.learners {
-            if is_too_old(&raft, &ledger, learner) {
-                tracing::warn!(
-                    id = format!("{:016x}", learner.id()),
-                    "a new coordinator gets no vote, because its release cannot read this \
-                     cluster's log; upgrade it and start it again, or remove it"
-                );
-            }
             try_promote(&raft, &ledger, &blobs, learner).await;
         }
     }
-}
-
-/// Returns whether a member has announced a format that lacks entries of this log.
-fn is_too_old(raft: &RaftConsensus, ledger: &SharedLedger, member: &Member) -> bool {
-    let format = raft.peer(member.id()).log_format;
-    format.is_some_and(|format| format < LOG_FORMAT) && ledger.lock().has_records()
 }
 
 /// Promotes a learner once it has the log and every blob that the ledger (the replicated state)
@@ -198,8 +184,7 @@ async fn try_promote(
     blobs: &Blobs,
     learner: &Member,
 ) -> bool {
-    // A live learner has connected, so its format is known.
-    if !raft.peer(learner.id()).is_live || is_too_old(raft, ledger, learner) {
+    if !raft.peer(learner.id()).is_live {
         return false;
     }
     let id = format!("{:016x}", learner.id());

@@ -150,8 +150,7 @@ pub(super) async fn ask_leader(
         .members
         .iter()
         .find(|member| member.id == view.leader)?;
-    // Release 0.2.0 cannot be asked, and the disk must not fill while it leads.
-    if candidates.is_empty() || raft.peer(leader.id).log_format == Some(1) {
+    if candidates.is_empty() {
         return Some(Vec::new());
     }
     let ask = async {

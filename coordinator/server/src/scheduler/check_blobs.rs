@@ -47,27 +47,6 @@ pub(super) fn total_bytes<'a>(blobs: impl Iterator<Item = &'a BlobRef>) -> u64 {
     blobs.map(|blob| blob.length).fold(0, u64::saturating_add)
 }
 
-pub(super) fn largest_bytes<'a>(blobs: impl Iterator<Item = &'a BlobRef>) -> u64 {
-    blobs.map(|blob| blob.length).max().unwrap_or(0)
-}
-
-/// Stores bytes that a new leader would recompute. They stay in memory, without waiting for the
-/// disk, unless they are too large.
-pub(super) fn store_transient(
-    store: &Store,
-    job: JobId,
-    bytes: Vec<u8>,
-) -> Result<BlobRef, CheckFailure> {
-    let blob = BlobRef::of(&bytes);
-    if !store.stays_in_memory(blob) {
-        return store_durably(store, job, bytes);
-    }
-    store
-        .put_transient(job, blob, bytes)
-        .map(|()| blob)
-        .map_err(|e| CheckFailure::Failed(e.to_string()))
-}
-
 /// Stores bytes durably, waiting until the store has space.
 pub(super) fn store_durably(
     store: &Store,

@@ -12,11 +12,7 @@ use obelysk_net::identity::{Id, unix_now};
 use obelysk_protocol::wire::{Assign, BlobRef, Message};
 
 use super::Scheduler;
-use super::check_blobs::{
-    CheckFailure, largest_bytes, load_blob, load_blobs, slices, store_durably, store_transient,
-    total_bytes,
-};
-use super::earlier_formats;
+use super::check_blobs::{CheckFailure, load_blob, load_blobs, slices, store_durably, total_bytes};
 use crate::commands::Command;
 use crate::evidence::{Charge, Evidence, Exhibits};
 use crate::observer::NodeLabel;
@@ -26,23 +22,9 @@ use crate::store::Store;
 pub(crate) const CHECK_MEMORY_FACTOR: u64 = 2;
 /// Every check holds its job's specification as bytes, as words, as a statement and as token lists.
 const SPEC_MEMORY_FACTOR: u64 = 8;
-/// Deriving the challenge needs this multiple of the largest commit's size. A group's commit is
-/// tiny, so this matters only without layer groups, where the commits may have to be encoded.
-const CHALLENGE_MEMORY_FACTOR: u64 = 48;
 /// Assembling and verifying a proof needs this multiple of the size of its pieces, the accepted
 /// results.
 const STITCH_MEMORY_FACTOR: u64 = 4;
-
-/// The accepted results that the scheduler asks to combine. Layer groups need only `challenge` and
-/// `proves`.
-pub(super) struct FinishInputs {
-    pub(super) commits: Vec<BlobRef>,
-    pub(super) challenge: BlobRef,
-    pub(super) proves: Vec<BlobRef>,
-    pub(super) opens: Vec<BlobRef>,
-    /// Without layer groups: the previous aggregated step, and each segment's part for it.
-    pub(super) joint: Option<(BlobRef, Vec<BlobRef>)>,
-}
 
 /// A result to check, with its origin and the blobs that it is checked against.
 pub(super) struct CheckRequest {
@@ -149,7 +131,7 @@ impl Scheduler {
                     bytes,
                 };
                 turn.confirms(model, spec, &piece).await.then_some(())?;
-                checker.groups(spec).map(|job| job.trust(&piece))
+                checker.job(spec).ok().map(|job| job.trust(&piece))
             };
             if confirmation.await.is_none() {
                 return own_check.await;
@@ -185,10 +167,8 @@ impl Scheduler {
         if stands_alone {
             digests.extend(input_refs.drain(..).map(|input| input.digest));
         }
-        let skipped_state = earlier_formats::skip_state(&*self.checker, work, &mut input_refs);
-        let memory_factor = earlier_formats::memory_factor(work).unwrap_or(CHECK_MEMORY_FACTOR);
         let memory_bytes =
-            total_bytes(input_refs.iter().chain([&output])).saturating_mul(memory_factor);
+            total_bytes(input_refs.iter().chain([&output])).saturating_mul(CHECK_MEMORY_FACTOR);
         let piece = (stands_alone && work.kind == WorkKind::Prove).then(|| StoredPiece {
             job,
             work,
@@ -204,11 +184,13 @@ impl Scheduler {
             move |store, checker| {
                 let spec = load_blob(store, spec)?;
                 // The job may come from an earlier leader, with a model that only that leader had.
-                checker.knows(&spec).map_err(|e| e.to_string())?;
-                if checker.is_oversized(&spec, work.kind, work.segment, output.length) {
+                let groups = checker.job(&spec).map_err(|e| e.to_string())?;
+                let item = GroupWork::from_kind(work.kind)
+                    .ok_or_else(|| format!("internal error: {work} is no item of a group"))?;
+                if groups.is_oversized(item, work.segment, output.length) {
                     let reason = format!("{} bytes are too many for this result", output.length);
                     let verdict = Verdict::Reject(reason);
-                    let charge = build_charge(author, job, work, epoch, &verdict, true);
+                    let charge = build_charge(author, job, work, epoch, &verdict);
                     save_evidence(evidence, charge, Exhibits::default());
                     return Ok(Input::CheckResult {
                         job,
@@ -223,21 +205,14 @@ impl Scheduler {
                 let [extra, output] = [needs.extra, output].map(|blob| load_blob(store, blob));
                 let extra = extra?;
                 let output = output?;
-                let verdict = match checker.groups(&spec).zip(GroupWork::from_kind(work.kind)) {
-                    Some((groups, item)) => {
-                        groups.check(item, work.segment, &inputs, &extra, &output)
-                    }
-                    None => checker.check(&spec, work.kind, work.segment, &inputs, &extra, &output),
-                };
+                let verdict = groups.check(item, work.segment, &inputs, &extra, &output);
                 if verdict != Verdict::Accept {
                     tracing::warn!(%job, %work, ?verdict, "result not accepted");
                     // Evidence is retained and shared with others, so it must not contain keys or
                     // hidden states. Jobs with hidden weights, which have a permit ticket,
                     // therefore get no exhibits.
                     let exhibits = checker.ticket(&spec).is_none().then(|| {
-                        let mut inputs: Vec<Vec<u8>> =
-                            inputs.iter().map(|blob| blob.to_vec()).collect();
-                        earlier_formats::restore_state(store, skipped_state, &mut inputs);
+                        let inputs = inputs.iter().map(|blob| blob.to_vec()).collect();
                         let [spec, extra, output] =
                             [&spec, &extra, &output].map(|blob| blob.to_vec());
                         Exhibits {
@@ -249,7 +224,7 @@ impl Scheduler {
                     });
                     save_evidence(
                         evidence,
-                        build_charge(author, job, work, epoch, &verdict, stands_alone),
+                        build_charge(author, job, work, epoch, &verdict),
                         exhibits.unwrap_or_default(),
                     );
                 }
@@ -273,13 +248,13 @@ impl Scheduler {
             job,
             spec,
             "challenge",
-            largest_bytes(commits.iter()).saturating_mul(CHALLENGE_MEMORY_FACTOR),
+            total_bytes(commits.iter()).saturating_mul(CHECK_MEMORY_FACTOR),
             move |store, checker| {
                 let spec = load_blob(store, spec)?;
-                let challenge = match checker.groups(&spec) {
-                    Some(groups) => groups.challenge(&slices(&load_blobs(store, commits.iter())?)),
-                    None => earlier_formats::challenge(store, checker, &spec, &commits)?,
-                };
+                let blobs = load_blobs(store, commits.iter())?;
+                let challenge = checker
+                    .job(&spec)
+                    .and_then(|job| job.challenge(&slices(&blobs)));
                 let extra = match challenge {
                     Ok(bytes) => store_durably(store, job, bytes)?,
                     Err(error) => {
@@ -308,18 +283,19 @@ impl Scheduler {
         tokio::spawn(task);
     }
 
-    /// Assembles the proof from the job's accepted results.
-    pub(super) fn finish(&self, job: JobId, spec: BlobRef, inputs: FinishInputs) {
-        let step = inputs.step_name();
-        let memory_bytes = total_bytes(inputs.proves.iter().chain(&inputs.opens))
-            .saturating_mul(STITCH_MEMORY_FACTOR)
-            .saturating_add(inputs.joint_step_bytes());
-        let task = self.check_task(job, spec, step, memory_bytes, move |store, checker| {
+    /// Assembles the proof from the job's pieces.
+    pub(super) fn finish(
+        &self,
+        job: JobId,
+        spec: BlobRef,
+        challenge: BlobRef,
+        pieces: Vec<BlobRef>,
+    ) {
+        let memory_bytes = total_bytes(pieces.iter()).saturating_mul(STITCH_MEMORY_FACTOR);
+        let task = self.check_task(job, spec, "finish", memory_bytes, move |store, checker| {
             let spec = load_blob(store, spec)?;
-            match checker.groups(&spec) {
-                Some(groups) => assemble(store, &*groups, job, inputs.challenge, &inputs.proves),
-                None => earlier_formats::join(store, checker, job, &spec, &inputs),
-            }
+            let groups = checker.job(&spec).map_err(|e| e.to_string())?;
+            assemble(store, &*groups, job, challenge, &pieces)
         });
         tokio::spawn(task);
     }
@@ -372,12 +348,7 @@ impl Scheduler {
                 };
                 Ok(match engine.run(&request, &inputs, &progress) {
                     Ok(result) => {
-                        let transient = work.kind == WorkKind::Joint;
-                        let output = if transient {
-                            store_transient(&store, job, result.blob)?
-                        } else {
-                            store_durably(&store, job, result.blob)?
-                        };
+                        let output = store_durably(&store, job, result.blob)?;
                         Input::WorkDone {
                             node,
                             epoch,
@@ -418,7 +389,7 @@ impl Scheduler {
     }
 }
 
-/// Assembles and stores the proof of a job with layer groups.
+/// Assembles and stores the proof of a job.
 fn assemble(
     store: &Store,
     groups: &dyn GroupChecker,
@@ -449,18 +420,10 @@ fn build_charge(
     work: Work,
     epoch: u64,
     verdict: &Verdict,
-    stands_alone: bool,
 ) -> Charge {
-    // As in the scheduler, a rejected proof or opening may be the fault of the results that it was
-    // computed from.
-    let solely_at_fault = stands_alone
-        || matches!(
-            work.kind,
-            WorkKind::Forward | WorkKind::Commit | WorkKind::Joint
-        );
     let (disputed, reason) = match verdict {
         Verdict::Dispute(reason) => (true, reason.clone()),
-        Verdict::Reject(reason) => (!solely_at_fault, reason.clone()),
+        Verdict::Reject(reason) => (false, reason.clone()),
         Verdict::Accept => (true, String::new()),
     };
     let node = Id(author.id).to_string();

@@ -9,12 +9,11 @@ use std::task::Poll;
 use obelysk_coordinator_consensus::{Proposal, ProposeError};
 use obelysk_coordinator_core::ledger::{Entry, JobOutcome};
 use obelysk_coordinator_core::{Effect, Fact, Input, JobId, NodeId, Outbox};
-use obelysk_net::engine::WorkKind;
 use obelysk_net::identity::unix_now;
 use obelysk_protocol::wire::{Cancel, Message, ResultAck, Resume};
 
 use super::Scheduler;
-use super::checks::{Assignment, CheckRequest, FinishInputs};
+use super::checks::{Assignment, CheckRequest};
 use super::membership::display_name;
 use crate::commands::Command;
 use crate::progress::{ProvedJob, Watcher};
@@ -140,9 +139,6 @@ impl Scheduler {
                 needs,
             } => {
                 self.store.grant_lease(epoch, node, job);
-                if work.kind == WorkKind::Joint {
-                    self.store.mark_transient(epoch);
-                }
                 let assignment = Assignment {
                     epoch,
                     job,
@@ -194,21 +190,9 @@ impl Scheduler {
             Effect::Finish {
                 job,
                 spec,
-                commits,
                 challenge,
-                proves,
-                opens,
-                joint,
-            } => {
-                let inputs = FinishInputs {
-                    commits,
-                    challenge,
-                    proves,
-                    opens,
-                    joint,
-                };
-                self.finish(job, spec, inputs);
-            }
+                pieces,
+            } => self.finish(job, spec, challenge, pieces),
             Effect::Quarantine { node, reason } => self.quarantine(node, &reason),
             Effect::Notify { job, event } => {
                 let node_name = |node: NodeId| display_name(&self.nodes, node);

@@ -14,7 +14,7 @@ use crate::commands::GpuCommand;
 use crate::records::log_entries;
 use crate::replies::clip;
 
-/// The time of a layer on a GPU that has not measured it, as those of release 0.2.0 do not. It is
+/// The time of a layer on a GPU that has not measured it. It is
 /// the estimate for an RTX 4090.
 const ASSUMED_LAYER_US: u64 = 440_000;
 

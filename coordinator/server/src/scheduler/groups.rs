@@ -1,16 +1,15 @@
-//! Prepares the scheduler for models with layer groups, and tells clients which nodes their job
-//! cannot use.
+//! Places layer groups on nodes, and tells clients if their job cannot use all nodes.
 
 use obelysk_coordinator_core::{Input, NodeId};
 use obelysk_protocol::verifier::groups::Groups;
 
 use super::Scheduler;
-use super::membership::display_name;
-use crate::model_format::layer_groups;
+use super::membership::NodeRecord;
+use crate::groups::layer_groups;
 use crate::progress::Watcher;
 
 impl Scheduler {
-    fn groups_of(&self, model: &[u8; 32]) -> Option<Groups> {
+    pub(super) fn groups_of(&self, model: &[u8; 32]) -> Option<Groups> {
         let registered = self.checker.registration(model)?;
         layer_groups(&registered)
     }
@@ -23,55 +22,37 @@ impl Scheduler {
                 .iter()
                 .map_while(|segments| nodes.get(segments.start).copied());
             nodes = holders.collect();
+        } else if self.checker.registration(&model).is_some() {
+            // One node makes the whole proof, so no stage is better placed for it than another.
+            return;
         }
         self.state.place_model(model, nodes);
         // Waiting items may have moved to idle nodes.
         self.feed(Input::Tick);
     }
 
-    /// Marks the models of the jobs that this leader took over, once their registrations are loaded.
-    /// A detached job is never submitted again.
-    pub(super) fn mark_restored_models(&mut self) {
-        for model in std::mem::take(&mut self.restored_models) {
-            if self.checker.lacks(&model) {
-                self.restored_models.insert(model);
-            } else if self.groups_of(&model).is_some() {
-                self.state.mark_grouped(model);
-                self.examine_restored_jobs(model);
-            }
-        }
-    }
-
-    /// Marks a job's model if it has layer groups, and reports the nodes that will stay idle.
-    pub(super) fn prepare_groups(&mut self, model: [u8; 32], watcher: &Watcher) {
-        let Some(groups) = self.groups_of(&model).as_ref().map(Groups::count) else {
+    /// Tells a job's client if some nodes will stay idle.
+    pub(super) fn report_idle_nodes(&self, model: [u8; 32], watcher: &Watcher) {
+        let is_capable = |(node, record): &(&NodeId, &NodeRecord)| {
+            record.session.is_some() && self.state.has_model(**node, &model)
+        };
+        let capable = self.nodes.iter().filter(is_capable).count();
+        let Some(groups) = self
+            .checker
+            .registration(&model)
+            .map(|model| model.groups().count())
+        else {
             return;
         };
-        self.state.mark_grouped(model);
-        let mut capable = 0;
-        let mut outdated = Vec::new();
-        for (node, record) in self
-            .nodes
-            .iter()
-            .filter(|(_, record)| record.session.is_some())
-        {
-            if self.state.has_model(*node, &model) {
-                capable += 1;
-            } else if !record.can_prove_groups {
-                outdated.push(display_name(&self.nodes, *node));
-            }
-        }
-        if capable > groups {
+        if groups > 1 && capable > groups {
             watcher.note(format!(
                 "the model has {groups} layer groups, so this proof uses at most {groups} of the \
                  {capable} nodes; to use more, register it with a larger `--groups`"
             ));
-        }
-        if !outdated.is_empty() {
+        } else if capable > groups {
             watcher.note(format!(
-                "nodes of earlier releases cannot prove layer groups, and get no work on this \
-                 model; upgrade {}",
-                outdated.join(", ")
+                "the model has no layer groups, so this proof uses one of the {capable} nodes; to \
+                 use more, register it again with `--groups`"
             ));
         }
     }

@@ -12,7 +12,6 @@ use obelysk_protocol::wire::{Drain, MAX_TEXT_BYTES, Message, NodeState, Refused}
 use super::Scheduler;
 use crate::calibration::retests::Retest;
 use crate::commands::{JoinRefusal, JoinRequest, SessionHandle};
-use crate::model_format::is_upgraded;
 use crate::replies::clip;
 use crate::supply::inventory::Offer;
 
@@ -30,8 +29,6 @@ pub(super) struct NodeRecord {
     /// The latest report of the node's current process on its GPU.
     pub(super) gpu: Option<GpuReport>,
     pub(super) is_draining: bool,
-    /// Whether the node has announced a release that knows layer groups.
-    pub(super) can_prove_groups: bool,
     /// The models and resources that the node has announced on its latest connection.
     pub(super) offer: Offer,
     pub(super) connected_at: Instant,
@@ -57,7 +54,6 @@ impl NodeRecord {
             readmitted_at: None,
             gpu: None,
             is_draining: false,
-            can_prove_groups: false,
             offer: Offer::default(),
             connected_at: Instant::now(),
             process_id,
@@ -165,19 +161,15 @@ impl Scheduler {
             cores: hello.cores,
             held,
         });
-        if is_upgraded(&hello.release) {
-            self.state.mark_upgraded(node);
-        }
         if restarted {
             self.rate_gpu(node);
         }
     }
 
     /// Records what a node has announced on its stage stream.
-    pub(super) fn describe_node(&mut self, node: NodeId, gpu_bytes: u64, can_prove_groups: bool) {
+    pub(super) fn describe_node(&mut self, node: NodeId, gpu_bytes: u64) {
         self.state.set_gpu_memory(node, gpu_bytes);
         if let Some(record) = self.nodes.get_mut(&node) {
-            record.can_prove_groups = can_prove_groups;
             record.offer.gpu_bytes = gpu_bytes;
             record.offer.has_stages = true;
         }

@@ -47,7 +47,6 @@ impl Scheduler {
                 number,
                 name: record.name.clone(),
                 is_draining: record.is_draining,
-                can_prove_groups: record.can_prove_groups,
                 connected_for: record.connected_at.elapsed(),
                 offer: record.offer.clone(),
             })
@@ -78,9 +77,6 @@ impl Scheduler {
     }
 
     fn explain_wait(&mut self, job: JobId, reason: Option<&str>, is_hopeless: bool) {
-        // The assessment knows which nodes have the model, but not which can read this job.
-        let advice = self.upgrade_advice(job);
-        let reason = reason.or(advice.as_deref());
         let owned_reason = reason.map(str::to_owned);
         if !self.state.explain_wait(job, owned_reason, is_hopeless) {
             return;

@@ -112,65 +112,6 @@ fn an_ended_job_leaves_nothing_in_memory() {
     assert_eq!(store.memory_bytes(), 0, "nor does a download of its proof");
 }
 
-#[test]
-fn a_transient_blob_is_written_to_disk_when_stored_durably() {
-    let dir = tempfile::tempdir().expect("folder");
-    let runtime = runtime();
-    let _runtime_guard = runtime.enter();
-    let blobs = Blobs::local(dir.path(), 0).expect("opens");
-    let store = Store::new(1 << 20, Some(blobs), SharedLedger::default());
-    let job = JobId([1; 32]);
-    let blob = BlobRef::of(&[7; 4]);
-    store.put_transient(job, blob, vec![7; 4]).expect("fits");
-    assert_eq!((file_count(dir.path()), store.memory_bytes()), (0, 4));
-    store.put(job, blob, vec![7; 4]).expect("fits");
-    assert_eq!((file_count(dir.path()), store.memory_bytes()), (1, 0));
-    assert_eq!(store.get(blob).expect("on disk").as_slice(), [7; 4]);
-}
-
-#[test]
-fn a_transient_blob_creates_no_file() {
-    let dir = tempfile::tempdir().expect("folder");
-    let runtime = runtime();
-    let _runtime_guard = runtime.enter();
-    let blobs = Blobs::local(dir.path(), 0).expect("opens");
-    let store = Store::new(1 << 20, Some(blobs), SharedLedger::default());
-    let job = JobId([1; 32]);
-    let transient_blob = BlobRef::of(&[7; 4]);
-    let durable_blob = BlobRef::of(&[1]);
-    store
-        .put_transient(job, transient_blob, vec![7; 4])
-        .expect("fits");
-    store.put(job, durable_blob, vec![1]).expect("fits");
-    assert_eq!(
-        (
-            store.get(transient_blob).expect("here").as_slice(),
-            file_count(dir.path())
-        ),
-        (&[7; 4][..], 1)
-    );
-    store.release(job, None);
-    wait_until("both are gone", || {
-        (
-            store.get(transient_blob),
-            store.memory_bytes(),
-            file_count(dir.path()),
-        ) == (Err(BlobUnavailable::Missing), 0, 0)
-    });
-    let large_blob = BlobRef {
-        digest: [3; 32],
-        length: 800 << 10,
-    };
-    assert!(
-        store.put_transient(job, large_blob, Vec::new()).is_err(),
-        "part of the budget stays free for results in transit"
-    );
-    store.grant_lease(5, NodeId(1), job);
-    assert!(!store.is_transient(5));
-    store.mark_transient(5);
-    assert!(store.is_transient(5) && !store.is_transient(6));
-}
-
 /// Only a definite answer that the bytes are missing counts as a loss, because a loss discards a
 /// job's results or fails the job.
 #[test]
@@ -259,70 +200,12 @@ fn a_lease_is_for_its_node_and_for_one_result() {
         // The node reconnected.
         store.grant_lease(5, NodeId(1), job);
     }
-    assert!(!store.has_result(5, job, result));
+    assert!(!store.has_result(job, result));
     store.put(job, result, vec![1]).expect("fits");
-    assert!(store.has_result(5, job, result) && !store.has_result(5, JobId([2; 32]), result));
+    assert!(store.has_result(job, result) && !store.has_result(JobId([2; 32]), result));
     store.grant_lease(6, NodeId(1), job);
     store.release(job, None);
     assert_eq!(store.bind_result(6, NodeId(1), result), None);
-}
-
-/// A job fails if a step of its aggregated opening, a transient blob, cannot be stored, so storing
-/// it must not depend on other tasks that are waiting for memory.
-#[test]
-fn a_transient_blob_does_not_wait_behind_results() {
-    let dir = tempfile::tempdir().expect("folder");
-    let runtime = runtime();
-    let _runtime_guard = runtime.enter();
-    let store = Store::new(
-        1 << 20,
-        Some(Blobs::local(dir.path(), 0).expect("opens")),
-        SharedLedger::default(),
-    );
-    let large_blob = BlobRef {
-        digest: [3; 32],
-        length: 1 << 20,
-    };
-    let _reservation = runtime
-        .block_on(store.reserve_memory(large_blob))
-        .expect("all of it is free");
-    store
-        .put_transient(JobId([1; 32]), BlobRef::of(&[7; 4]), vec![7; 4])
-        .expect("there is a little memory");
-}
-
-#[test]
-fn large_parts_of_aggregated_steps_go_to_disk_and_small_ones_once_memory_is_used_up() {
-    let dir = tempfile::tempdir().expect("folder");
-    let runtime = runtime();
-    let _runtime_guard = runtime.enter();
-    let store = Store::new(
-        8 << 30,
-        Some(Blobs::local(dir.path(), 8 << 30).expect("opens")),
-        SharedLedger::default(),
-    );
-    let part = |digest_byte, length| BlobRef {
-        digest: [digest_byte; 32],
-        length,
-    };
-    assert!(!store.stays_in_memory(part(0, 64 << 20)));
-    assert!(
-        Store::new(8 << 30, None, SharedLedger::default()).stays_in_memory(part(0, 64 << 20)),
-        "there is no durable store"
-    );
-    let put = |part: &BlobRef| {
-        store
-            .put_transient(JobId([1; 32]), *part, Vec::new())
-            .is_ok()
-    };
-    // Transient blobs may fill a quarter of the 256 MiB budget, which is 64 parts of 1 MiB.
-    let parts = (0..=u8::MAX).map(|digest_byte| part(digest_byte, 1 << 20));
-    assert_eq!(
-        parts
-            .take_while(|part| store.stays_in_memory(*part) && put(part))
-            .count(),
-        64
-    );
 }
 
 #[test]

@@ -21,7 +21,6 @@ const MAX_CAUSES: usize = 4;
 pub(super) struct Model {
     pub(super) name: Option<String>,
     pub(super) is_pushed: bool,
-    pub(super) has_groups: bool,
     pub(super) can_generate: bool,
 }
 
@@ -80,12 +79,7 @@ impl Assessment {
         if let Some(obstacle) = report.and_then(|report| report.fixed_models.clone()) {
             return Verdict::Unfit(obstacle);
         }
-        let predates_groups =
-            report.is_none() && !node.can_prove_groups && node.connected_for >= ANNOUNCEMENT_TIME;
         match self.models.get(&id) {
-            Some(model) if model.has_groups && predates_groups => {
-                Verdict::Unfit(Obstacle::ReleaseTooOld)
-            }
             Some(model) if !model.is_pushed => Verdict::Unfit(Obstacle::NotPushed),
             _ => Verdict::Unknown,
         }

@@ -7,7 +7,6 @@ use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 
 use crate::accounts::Owner;
-use crate::model_format::layer_groups;
 use crate::shared::Shared;
 
 /// A server reports every second. One that is silent for this long has no backlog.
@@ -46,9 +45,10 @@ pub(crate) async fn serve(
 
 /// Returns the number of a model's jobs that keeps its capable nodes busy.
 fn useful_jobs(shared: &Shared, backlog: &ModelBacklog) -> u32 {
-    let groups = shared.checker.registration(&backlog.model.0).map(|model| {
-        layer_groups(&model).map_or(model.descriptor.layer_count() + 2, |it| it.count())
-    });
+    let groups = shared
+        .checker
+        .registration(&backlog.model.0)
+        .map(|model| model.groups().count());
     let provers = shared.supply.provers(backlog.model);
     let jobs = (JOBS_PER_SET * provers).div_ceil(groups.unwrap_or(1).max(1) as u32);
     jobs.max(JOBS_PER_SET)

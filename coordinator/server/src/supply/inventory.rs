@@ -30,7 +30,6 @@ pub(crate) struct Node {
     pub(crate) number: NodeId,
     pub(crate) name: String,
     pub(crate) is_draining: bool,
-    pub(crate) can_prove_groups: bool,
     pub(crate) connected_for: Duration,
     pub(crate) offer: Offer,
 }

@@ -4,7 +4,7 @@
 //! computes the nodes that each kind of work needs, and `assessment` why nodes cannot do it. The
 //! result is published in `state`, from which `service`, the metrics and waiting requests read.
 //!
-//! A node counts as unfit only on evidence. Those of earlier releases report none.
+//! A node counts as unfit only on evidence.
 
 mod assessment;
 mod backlog;

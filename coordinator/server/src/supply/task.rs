@@ -23,7 +23,6 @@ use super::workload::Workload;
 use crate::commands::{Command, SchedulerGate, ask};
 use crate::generation;
 use crate::limits::MAX_NODES;
-use crate::model_format::layer_groups;
 use crate::replies::clip;
 use crate::shared::Shared;
 
@@ -272,7 +271,6 @@ fn describe_models(shared: &Shared, wanted: &BTreeSet<Id<32>>) -> BTreeMap<Id<32
         let model = Model {
             name: names.remove(&id.0),
             is_pushed: pushed.contains(id),
-            has_groups: registered.as_deref().and_then(layer_groups).is_some(),
             can_generate: registered.is_none() || generation::supply::can_generate(shared, id),
         };
         (*id, model)

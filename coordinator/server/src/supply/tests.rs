@@ -48,7 +48,6 @@ impl Cluster {
             number: NodeId(number.into()),
             name: format!("n{number}"),
             is_draining: false,
-            can_prove_groups: true,
             connected_for: Duration::from_secs(60),
             offer: Offer {
                 models: models.iter().map(|model| model.0).collect(),
@@ -90,7 +89,6 @@ impl Cluster {
         let model = |is_pushed| Model {
             name: None,
             is_pushed,
-            has_groups: true,
             can_generate: true,
         };
         let mut assessment = Assessment {
@@ -137,9 +135,6 @@ fn a_node_is_unfit_only_on_evidence() {
     let gpu = cluster.add_node(1, &[PUSHED]);
     gpu.offer.gpu_bytes = GIB;
     report(gpu).is_gpu_only = true;
-    let before_groups = cluster.add_node(1, &[]);
-    before_groups.offer.report = None;
-    before_groups.can_prove_groups = false;
     let assessment = cluster.assessment();
     let overview = assessment.overview();
     let unfit = [
@@ -147,7 +142,6 @@ fn a_node_is_unfit_only_on_evidence() {
         "disk_full",
         "other_models",
         "too_little_gpu_memory",
-        "release_too_old",
     ];
     assert_eq!(causes(&overview, PUSHED), unfit);
     assert_eq!([overview.capable_nodes, overview.uncovered_nodes], [0, 1]);
@@ -156,12 +150,12 @@ fn a_node_is_unfit_only_on_evidence() {
     let reason = assessment.explain(&assessment.workloads[0]).unwrap();
     assert!(reason.contains("node n2 is unfit, because its disk is full"));
 
-    // A node of release 0.2.0 reports nothing, and a small GPU can fall back to its CPU.
+    // A node may not have reported yet, and a small GPU can fall back to its CPU.
     cluster.add_node(1, &[]).offer.report = None;
     cluster.add_node(1, &[PUSHED]).offer.gpu_bytes = GIB;
     let assessment = cluster.assessment();
     let overview = assessment.overview();
-    assert_eq!(causes(&overview, PUSHED)[5..], ["", ""]);
+    assert_eq!(causes(&overview, PUSHED)[4..], ["", ""]);
     assert_eq!([overview.capable_nodes, overview.uncovered_nodes], [2, 0]);
     assert_eq!(assessment.explain(&assessment.workloads[0]), None);
 }

@@ -321,7 +321,7 @@ fn assign(
             let access = graph.access.clone().unwrap_or_default();
             let state = states.get_mut(&node);
             if let Some(state) = state
-                && state.start(claim.run_name, Some(claim.job), task, access)
+                && state.start(claim.run_name, claim.job, task, access)
                 && let Ok(position) = workers.binary_search_by_key(&node, |it| it.node)
             {
                 workers[position] = state.describe(node);

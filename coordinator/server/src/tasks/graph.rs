@@ -548,7 +548,7 @@ impl Graph {
         }
         if connected > workers.len() {
             lines.push(format!(
-                "  {} without registration tasks: they run an earlier release (upgrade them), or were \
+                "  {} without registration tasks: they were \
                  started with --model or --fetch-models 0",
                 connected - workers.len()
             ));

@@ -6,7 +6,6 @@
 
 mod compression;
 pub(crate) mod dispatch;
-pub(crate) mod earlier_clients;
 mod error;
 mod graph;
 pub(crate) mod jobs;

@@ -8,7 +8,7 @@ use obelysk_net::identity::Id;
 use obelysk_net::service::catalog::is_valid_name;
 use obelysk_net::service::jobs::JobKind;
 use obelysk_net::service::task_jobs::{Accepted, Registration};
-use obelysk_net::service::tasks::{Blob, COMPRESSION_RUN};
+use obelysk_net::service::tasks::Blob;
 use obelysk_protocol::wire::MAX_TEXT_BYTES;
 
 use super::error::RequestError;
@@ -39,7 +39,7 @@ pub(super) async fn open_job(
     source: Option<&str>,
     spec: Option<Blob>,
 ) -> Result<(Run, bool), RequestError> {
-    if !is_valid_name(name) || name == COMPRESSION_RUN {
+    if !is_valid_name(name) {
         return Err(RequestError::InvalidName);
     }
     let open = shared.accounts.task_job(job_id(name));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use obelysk_net::identity::unix_now;
 use obelysk_net::service::task_jobs::Spent;
-use obelysk_net::service::tasks::{Blob, COMPRESSION_RUN, TaskResult};
+use obelysk_net::service::tasks::{Blob, TaskResult};
 
 use super::error::JournalError;
 use super::journal::{Journal, Run, StoredResult};
@@ -24,8 +24,6 @@ const MAX_RUNS: usize = 16;
 /// Maximum number of results in a run: three tasks for each of 2,000 segments, each done twice,
 /// plus a margin for retries.
 const MAX_RESULTS: usize = 1 << 14;
-/// Likewise for the run of earlier clients' compressions, which never ends: 200 MB, for 16 proofs of 16 layer groups.
-const MAX_COMPRESSION_RESULTS: usize = 512;
 
 async fn read(shared: &Shared) -> Result<Journal, JournalError> {
     Ok(match shared.models.task_journal() {
@@ -111,11 +109,7 @@ pub(super) async fn record(
         if name.starts_with(JOB_RUN_PREFIX) && run.results.iter().any(is_paid) {
             result.spent = None;
         }
-        let max_results = match name {
-            COMPRESSION_RUN => MAX_COMPRESSION_RESULTS,
-            _ => MAX_RESULTS,
-        };
-        if run.results.len() >= max_results {
+        if run.results.len() >= MAX_RESULTS {
             run.results.remove(0);
         }
         run.results.push(result);

@@ -175,8 +175,7 @@ impl Session<'_> {
             }
             Request::SetAccess => graph.lock().access = Some(payload),
             Request::Store(request) => {
-                let stored =
-                    store::execute(shared, &self.run_name, Some(self.job), request, payload);
+                let stored = store::execute(shared, &self.run_name, self.job, request, payload);
                 return Ok((Response::Done, stored.await?));
             }
             Request::Fail(reason) => jobs::end(shared, self.job, JobEnd::Failed(reason)).await?,

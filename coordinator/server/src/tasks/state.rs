@@ -7,16 +7,14 @@ use std::time::{Duration, Instant};
 use obelysk_coordinator_core::JobId;
 use obelysk_net::identity::{Id, NodeKeyId};
 use obelysk_net::service::task_jobs::Spent;
-use obelysk_net::service::tasks::{Blob, Event, Order, Resources, Task, TaskId, Worker};
+use obelysk_net::service::tasks::{Blob, Order, Resources, Task, TaskId, Worker};
 use obelysk_protocol::wire::BlobRef;
-use tokio::sync::{broadcast, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 
 use super::graph::Graph;
 use crate::accounts::{Counts, Owner};
-use crate::limits::MAX_NODES;
 
 /// Runs a detached registration, as its command would.
-#[doc(hidden)]
 pub trait Registrar: Send + Sync {
     /// Registers the model that `spec` describes on this coordinator, and presents `runner` there. This blocks.
     ///
@@ -25,11 +23,6 @@ pub trait Registrar: Send + Sync {
     fn register(&self, spec: &[u8], runner: Id<16>) -> Result<(), String>;
 }
 
-/// Number of events by which an earlier client may lag: one per node at the maximum fleet size.
-/// Beyond that, it must open its run again.
-const MAX_EVENTS: usize = MAX_NODES;
-/// Number of nodes without which an earlier client's run cannot start: two must agree on each result.
-const MIN_NODES: usize = 2;
 /// Number of stored specifications that are in memory at once.
 const MAX_PLANNING: usize = 2;
 
@@ -45,9 +38,6 @@ pub(crate) struct Tasks {
     pub(super) uploads: Counts<Owner>,
     /// Limits those that are planned from the store, as all are at once after a failover.
     pub(super) planning: tokio::sync::Semaphore,
-    /// For earlier clients: events with the name of their run. They are sent under the lock of `workers`, so that a
-    /// status shows a consistent snapshot of both.
-    pub(super) events: broadcast::Sender<(String, Event)>,
     /// Announces that a worker has joined, left or finished a task, or that a job has changed.
     pub(super) changed: watch::Sender<()>,
     /// Serialises updates of the journal.
@@ -70,7 +60,7 @@ impl WorkerState {
     pub(super) fn start(
         &mut self,
         run_name: &str,
-        job: Option<JobId>,
+        job: JobId,
         task: Task,
         access: Vec<u8>,
     ) -> bool {
@@ -147,8 +137,7 @@ impl Drop for RunningGraph<'_> {
 #[derive(Debug, Clone)]
 pub(super) struct Assignment {
     pub(super) run_name: String,
-    /// `None` for a compression by an earlier client.
-    pub(super) job: Option<JobId>,
+    pub(super) job: JobId,
     pub(super) task: Task,
     pub(super) id: TaskId,
     pub(super) started_at: Instant,
@@ -169,7 +158,6 @@ impl Default for Tasks {
             registrar: OnceLock::new(),
             uploads: Counts::default(),
             planning: tokio::sync::Semaphore::new(MAX_PLANNING),
-            events: broadcast::Sender::new(MAX_EVENTS),
             changed: watch::Sender::new(()),
             journal_lock: tokio::sync::Mutex::default(),
         }
@@ -220,10 +208,6 @@ impl Tasks {
             minimum = minimum.max(demand.min_nodes);
         }
         let queued = (time.div_duration_f64(target).ceil() as usize).min(useful);
-        // An earlier client does not say what it has queued, and subscribes to the events.
-        if self.events.receiver_count() > 0 {
-            minimum = minimum.max(MIN_NODES);
-        }
         // A node that is released in the middle of a task wastes it.
         let busy = workers
             .values()

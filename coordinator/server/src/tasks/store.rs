@@ -57,7 +57,7 @@ pub(super) async fn reusable(
 pub(super) async fn execute(
     shared: &Shared,
     run_name: &str,
-    job: Option<JobId>,
+    job: JobId,
     request: Request,
     payload: Vec<u8>,
 ) -> Result<Vec<u8>, RequestError> {
@@ -73,12 +73,9 @@ pub(super) async fn execute(
             let bytes = team_models::publish_as_admin(shared, model.0, manifest.into()).await?;
             shared.models.set_name(model.0, run_name).await?;
             tracing::info!(%model, name = run_name, bytes, "model published");
-            if let Some(job) = job {
-                jobs::end(shared, job, JobEnd::Published(model)).await?;
-            }
+            jobs::end(shared, job, JobEnd::Published(model)).await?;
             runs::forget(shared, run_name).await?;
         }
-        _ => return Err(RequestError::Unexpected),
     }
     Ok(Vec::new())
 }

@@ -5,7 +5,7 @@ use obelysk_net::error::TransportError;
 use obelysk_net::identity::{NodeKeyId, unix_now};
 use obelysk_net::service::task_jobs::{MAX_SPENT_BYTES, Spent};
 use obelysk_net::service::tasks::{
-    Blob, Cause, Event, MAX_OUTPUTS, Order, Report, TaskFailure, TaskResult,
+    Blob, Cause, MAX_OUTPUTS, Order, Report, TaskFailure, TaskResult,
 };
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::answer_fetch;
@@ -17,7 +17,6 @@ use super::error::ResultError;
 use super::journal::StoredResult;
 use super::state::{Assignment, Tasks, WorkerState};
 use super::{graph, runs};
-use crate::accounts::Owner;
 use crate::caller::NodeCaller;
 use crate::replies::{clip, refuse};
 use crate::shared::Shared;
@@ -83,29 +82,17 @@ fn end_task(
     outcome: Result<StoredResult, TaskFailure>,
 ) {
     if let Some(assignment) = worker.assignment.take() {
-        let (task, name) = (assignment.id, worker.name.clone());
         if let Some(graph) = tasks.graph(&assignment.run_name) {
-            graph.lock().reports.push(match outcome.clone() {
+            graph.lock().reports.push(match outcome {
                 Ok(stored) => graph::Report::Finished(stored, assignment.started_at.elapsed()),
                 Err(failure) => graph::Report::Failed {
-                    task,
+                    task: assignment.id,
                     node,
-                    name: name.clone(),
+                    name: worker.name.clone(),
                     failure,
                 },
             });
         }
-        let event = match outcome {
-            Ok(stored) => Event::Finished(stored.result),
-            Err(failure) => Event::Failed {
-                task,
-                node,
-                name,
-                failure,
-            },
-        };
-        // Sending fails if no earlier client is listening, which is harmless.
-        let _ = tasks.events.send((assignment.run_name, event));
     }
     tasks.changed.send_replace(());
 }
@@ -256,10 +243,7 @@ async fn store_result(
         is_self_checked: assignment.spent.is_some(),
     };
     let total = runs::record(shared, &assignment.run_name, stored.clone()).await?;
-    match assignment.job {
-        Some(job) => shared.accounts.bill_task_job(job, total),
-        None => shared.accounts.charge_time(Owner::Administrator, spent),
-    }
+    shared.accounts.bill_task_job(assignment.job, total);
     Ok(stored)
 }
 
@@ -268,15 +252,14 @@ async fn store_result(
 fn bill_failure(shared: &Shared, guard: &WorkerGuard<'_>) {
     let assignment = guard.update(|worker| worker.assignment.clone()).flatten();
     if let Some(assignment) = assignment.filter(|it| it.run_name.starts_with(runs::JOB_RUN_PREFIX))
-        && let Some(job) = assignment.job
     {
         let spent = billable_time(shared, &assignment, guard.cores);
-        shared.accounts.bill_failed_task(job, spent);
+        shared.accounts.bill_failed_task(assignment.job, spent);
     }
 }
 
-/// Returns the time that a node has reported, but no more than it can have spent. A node of an earlier release
-/// reports none, and counts as one core.
+/// Returns the time that a node has reported, but no more than it can have spent. A node
+/// that reports none counts as one core.
 fn billable_time(shared: &Shared, assignment: &Assignment, cores: u32) -> Spent {
     let mut elapsed_us =
         u64::try_from(assignment.started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
@@ -286,7 +269,7 @@ fn billable_time(shared: &Shared, assignment: &Assignment, cores: u32) -> Spent 
             gpu_us: 0,
         };
     };
-    let job = assignment.job.filter(|_| assignment.was_held);
+    let job = assignment.was_held.then_some(assignment.job);
     if let Some(job) = job.and_then(|job| shared.accounts.task_job(job)) {
         let age_s = unix_now().saturating_sub(job.status.submitted_unix_s) + 1;
         elapsed_us = elapsed_us.max(age_s.saturating_mul(1_000_000));

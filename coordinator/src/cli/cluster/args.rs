@@ -67,12 +67,7 @@ pub struct EvidenceArgs {
     #[arg(long, value_name = "DIR")]
     pub state: Option<PathBuf>,
     /// Re-check the case in this folder against the model's registration.
-    #[arg(
-        long = "recheck",
-        alias = "judge",
-        value_name = "CASE",
-        requires = "model"
-    )]
+    #[arg(long = "recheck", value_name = "CASE", requires = "model")]
     pub judge: Option<PathBuf>,
     /// Registered name or folder of the case's model.
     #[arg(long)]

@@ -10,12 +10,11 @@ use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, plural};
 use crate::cli::common::shell::quote;
 use obelysk_node::identity::{Credential, Id, unix_now, write_private};
+use obelysk_node::service::ServiceError;
 use obelysk_node::service::accounts::{self, Limits};
 use obelysk_node::service::teams::{self, DEFAULT_LIFETIME_S, Request, Rules};
-use obelysk_node::service::{Dialer, ServiceError};
 use obelysk_protocol::wire::{ClientEntry, ClientRevoke, Message};
 use obelysk_runtime::cluster::remote::{ClusterClient, GenerateOn};
-use std::collections::BTreeMap;
 use std::path::Path;
 
 /// Runs `client …`.
@@ -173,14 +172,6 @@ const fn lifetime_s(entry: &ClientEntry) -> u64 {
     entry.expires_unix_s.saturating_sub(entry.created_unix_s)
 }
 
-/// Returns every client's rules. A coordinator of an earlier release has none.
-async fn fetch_rules(dialer: &mut Dialer) -> Result<BTreeMap<Id<32>, Rules>, Failure> {
-    match teams::rules(dialer).await {
-        Err(ServiceError::Unsupported(_)) => Ok(BTreeMap::new()),
-        result => result.code(Code::Cluster),
-    }
-}
-
 /// Fails if the file exists, so that a new secret cannot overwrite another.
 pub fn ensure_absent(file: &Path) -> Result<(), Failure> {
     if file.exists() {
@@ -216,7 +207,10 @@ async fn update(
     accounts::set_limits(&mut dialer, id, limits)
         .await
         .code(Code::Cluster)?;
-    let mut rules = fetch_rules(&mut dialer).await?.remove(&id);
+    let mut rules = teams::rules(&mut dialer)
+        .await
+        .code(Code::Cluster)?
+        .remove(&id);
     if !rule_changes.is_empty() {
         let changed = rules.insert(rule_changes.apply(rules.clone().unwrap_or_default()));
         let request = Request::SetRules(id, changed.clone());
@@ -270,29 +264,22 @@ async fn list(out: &Out, home: &Home, admin: &AdminArgs) -> Result<(), Failure> 
     let clients = admin_client.list_clients().await?;
     let mut dialer = admin_client.dialer()?;
     admin_client.close();
-    let limits = match accounts::limits(&mut dialer).await {
-        // A coordinator of an earlier release has no limits.
-        Err(ServiceError::Unsupported(_)) => None,
-        result => Some(result.code(Code::Cluster)?),
-    };
-    let limits_of = |entry: &ClientEntry| {
-        let set = limits.as_ref()?.get(&Id(entry.client));
-        Some(set.copied().unwrap_or_default())
-    };
-    let rules = fetch_rules(&mut dialer).await?;
+    let limits = accounts::limits(&mut dialer).await.code(Code::Cluster)?;
+    let limits_of =
+        |entry: &ClientEntry| limits.get(&Id(entry.client)).copied().unwrap_or_default();
+    let rules = teams::rules(&mut dialer).await.code(Code::Cluster)?;
     let rules_of = |entry: &ClientEntry| rules.get(&Id(entry.client));
-    let to_json = |entry| client_json(entry, limits_of(entry), rules_of(entry));
+    let to_json = |entry| client_json(entry, Some(limits_of(entry)), rules_of(entry));
     out.json(&clients.iter().map(to_json).collect::<Vec<_>>());
     for entry in &clients {
         let seconds_left = entry.expires_unix_s.saturating_sub(unix_now());
         let models = describe_models(rules_of(entry));
-        let limits = limits_of(entry).map(|limits| format!("  ({}{models})", describe(&limits)));
         out.row(format_args!(
-            "{}  {:8} {seconds_left} s  {}{}",
+            "{}  {:8} {seconds_left} s  {}  ({}{models})",
             Id(entry.client),
             state(entry),
             entry.name,
-            limits.unwrap_or_default()
+            describe(&limits_of(entry))
         ));
     }
     Ok(())

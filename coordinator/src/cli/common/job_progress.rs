@@ -5,8 +5,8 @@ use indicatif::ProgressBar;
 use obelysk_protocol::wire::WorkKind;
 use std::collections::BTreeMap;
 
-/// Number of work items per segment, one of each kind: forward, commit, prove and open.
-const ITEMS_PER_SEGMENT: usize = 4;
+/// Number of work items per segment, one of each kind: forward, commit and prove.
+const ITEMS_PER_SEGMENT: usize = WorkKind::OF_GROUP.len();
 
 /// Counts a job's completed steps over all kinds of work.
 #[derive(Default)]
@@ -15,10 +15,9 @@ pub struct StepCounter(BTreeMap<String, u32>);
 impl StepCounter {
     /// Records a phase's progress and returns the total number of completed steps.
     fn record(&mut self, phase: &str, done: u32, total: u32) -> u64 {
-        // Only work items count. Deriving the challenge and stitching are single steps, and the
-        // number of joint steps is not known in advance.
-        if total > 1 && phase != WorkKind::Joint.name() {
-            self.0.insert(phase.to_owned(), done);
+        // Only work items count. Deriving the challenge and stitching are single steps.
+        if WorkKind::OF_GROUP.iter().any(|kind| kind.name() == phase) {
+            self.0.insert(phase.to_owned(), done.min(total));
         }
         self.0.values().map(|&n| u64::from(n)).sum()
     }
@@ -69,11 +68,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn aggregated_steps_do_not_count_as_work_items() {
+    fn only_work_items_count() {
         let mut steps = StepCounter::default();
         assert_eq!(steps.record("forward", 6, 6), 6);
         assert_eq!(steps.record("commit", 2, 6), 8);
         assert_eq!(steps.record("challenge", 1, 1), 8);
-        assert_eq!(steps.record("joint", 15, 16), 8);
+        assert_eq!(steps.record("finish", 0, 1), 8);
     }
 }

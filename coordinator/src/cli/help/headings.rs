@@ -201,13 +201,6 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
         ],
     ),
     (
-        &["bench generate"],
-        &[(
-            "Comparison with llama.cpp",
-            "peer peer-model peer-build runs",
-        )],
-    ),
-    (
         &["bench scale"],
         &[("Model", "shape layers model groups cache")],
     ),
@@ -234,14 +227,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
         &[("Continued proofs", "inherited-tokens steps step-tokens")],
     ),
     (&["node doctor"], &[("GPUs", "device full report")]),
-    (
-        &["bench layer"],
-        &[
-            ("Hybrid models", "hybrid delta-heads"),
-            ("Simulated GPU", "device gpu-gib split"),
-            ("Comparison with another binary", "peer runs"),
-        ],
-    ),
+    (&["bench layer"], &[("Hybrid models", "hybrid delta-heads")]),
     (
         &[
             "pool deposit",

@@ -12,7 +12,7 @@ mod tests;
 use crate::cli::args::Cli;
 use crate::cli::common::exit::EXIT_CODES;
 use crate::cli::output_files::CommandFiles;
-use crate::cli::{features, old_spellings};
+use crate::cli::{features, pipeline_spellings};
 use clap::builder::{StyledStr, Styles};
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory as _, FromArgMatches as _};
@@ -41,7 +41,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
 /// help, and with 2 for bad usage.
 pub fn parse() -> (Cli, CommandFiles) {
     let mut command = command();
-    let words = old_spellings::translate(&command, std::env::args_os().collect());
+    let words = pipeline_spellings::translate(&command, std::env::args_os().collect());
     let mut matches = command
         .try_get_matches_from_mut(words)
         .unwrap_or_else(|error| error.exit());

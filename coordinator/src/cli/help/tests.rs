@@ -1,7 +1,6 @@
 //! Checks that the help layout covers the whole command tree, and that its examples are valid.
 
 use super::*;
-use clap::Parser as _;
 
 const LOG_KEY: &str =
     "obelysk.log/8ef516a8df070cbd+ad76ae5d+AXwO1Q2b5QgoeLKidMiCIp9/kzaI0k9kgcgSX7PZLza1";
@@ -146,32 +145,6 @@ fn headings_name_commands_and_flags_that_exist() {
         for flag in sections.iter().flat_map(|(_, flags)| flags.split(' ')) {
             assert!(flags.contains(&flag), "--{flag}");
         }
-    }
-}
-
-#[test]
-fn old_spellings_mean_the_same_as_new_ones() {
-    let pool = "pool register --token STRK --cap 9 --network devnet";
-    for (context, old, new) in [
-        ("verify p --model m", "--drawn", "--sampled"),
-        ("serve --sampling", "drawn", "sampled"),
-        ("serve --prove", "asked", "requested"),
-        ("bench", "brain", "scheduler"),
-        ("model register m --codewords", "kept", "cached"),
-        ("audit --store s", "--for-ever", "--permanent"),
-        (
-            "bench layer --shape s --device shim",
-            "--card-gib 8",
-            "--gpu-gib 8",
-        ),
-        ("coordinator evidence --model m", "--judge c", "--recheck c"),
-        (pool, "--least 1", "--min-deposit 1"),
-    ] {
-        let parse = |spelling: &str| {
-            let line = format!("obelysk {context} {spelling}");
-            format!("{:?}", Cli::try_parse_from(line.split(' ')).unwrap())
-        };
-        assert_eq!(parse(old), parse(new));
     }
 }
 

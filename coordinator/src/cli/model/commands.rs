@@ -10,9 +10,9 @@ use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, name_of, read_bounded};
 use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::common::shell::quote;
-use crate::cli::earlier_formats;
 use crate::cli::proving::inspect::suite_name;
 use crate::cli::proving::verify::MAX_PROOF_BYTES;
+use crate::cli::stored;
 use obelysk_model::fidelity::by_length::TEST_TEXT_TOKENS;
 use obelysk_model::preset;
 use obelysk_node::ModelFolder;
@@ -22,13 +22,13 @@ use obelysk_protocol::circuit::{encode, segment_count};
 use obelysk_protocol::verifier::aggregate::Statement;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{soundness, stretching};
-use obelysk_runtime::earlier_formats::trees::trees_name;
 use obelysk_runtime::models::defaults::version_of;
 use obelysk_runtime::models::generation_notes::GenerationNotes;
 use obelysk_runtime::models::known;
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_runtime::models::pocket::POCKET;
 use obelysk_runtime::register::check::span_circuits;
+use obelysk_runtime::ungrouped::trees::trees_name;
 use obelysk_sdk::{Download, Limits, Model, RegisterOptions};
 use obelysk_shard::registration::blank_input;
 use serde_json::{Value, json};
@@ -54,7 +54,6 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             precision,
             try_finer,
             slice_weights,
-            format,
             name,
         } => {
             if name.is_some() {
@@ -67,8 +66,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
                 .basis(basis)
                 .precision(precision)
                 .try_finer(try_finer)
-                .slice_weights(slice_weights)
-                .format(format);
+                .slice_weights(slice_weights);
             let report = home
                 .sdk(out)
                 .quantise(&base.source(&source), &dest, &options)?;
@@ -174,7 +172,7 @@ pub fn print_limits(out: &Out, limits: &Limits) {
         return;
     }
     out.field("longest text", format_args!("{} tokens", limits.max_tokens));
-    earlier_formats::model::print_cluster_limit(out, limits);
+    stored::model::print_cluster_limit(out, limits);
 }
 
 /// Prints the result of a successful registration.
@@ -398,7 +396,7 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
         tokens.unwrap_or_else(|| DEFAULT_SHOWN_TOKENS.min(descriptor.positions() as usize));
     let name = name_of(model);
     let proofs_left = ProofCounter::for_model(model).and_then(|counter| counter.remaining().ok());
-    // A folder from an earlier release has only the secret, which must not be copied to nodes.
+    // A stored folder may have only the secret, which must not be copied to nodes.
     // Write the per-segment keys that nodes get instead.
     if proofs_left.is_some()
         && let Err(cause) = model.write_keys()
@@ -412,7 +410,7 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
     let circuits = span_circuits(registered, &statement)?;
     let budget = soundness::budget(registered, mode, &circuits);
     let aggregated_budget =
-        soundness::aggregated_budget_for(registered, registered.segments(&statement.input));
+        soundness::opening_budget(registered, registered.segments(&statement.input));
     let span_bits = soundness::minimum(&budget);
     let opening_bits = soundness::minimum(&aggregated_budget);
     let Openings {
@@ -420,7 +418,7 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
         aggregated_bits,
         title,
         group_sizes,
-    } = earlier_formats::model::openings(registered, &circuits, span_bits, opening_bits)
+    } = stored::model::openings(registered, &circuits, span_bits, opening_bits)
         .unwrap_or_else(|| Openings::of_groups(registered, opening_bits.min(span_bits)));
     let trees = trees_name(registered);
     let seed_grinding = stretching::seed_grinding(registered, &statement)?;
@@ -435,13 +433,10 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
         budget.iter().map(row).collect()
     };
     let parts = descriptor.int16().map_or(&[][..], |model| &model.layers);
-    let experts = parts.iter().find_map(|part| part.features().experts);
-    let slices = parts
-        .iter()
-        .filter_map(|part| part.features().slice)
-        .count();
+    let experts = parts.iter().find_map(|part| part.features.experts);
+    let slices = parts.iter().filter_map(|part| part.features.slice).count();
     let delta_rules: Vec<_> = (parts.iter())
-        .filter_map(|part| part.features().delta_rule)
+        .filter_map(|part| part.features.delta_rule.as_ref())
         .collect();
     // A sliced layer has one slice with attention or the delta rule.
     let layers = descriptor.layer_count() + delta_rules.len()
@@ -463,7 +458,7 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
     out.heading(&format!("{name} ({})", model.path.display()));
     out.field("model id", hex(&model.id));
     out.field("manifest", hex(&registered.manifest));
-    out.field("format", earlier_formats::format_name(trees));
+    out.field("format", stored::format_name(trees));
     out.field("hash suite", suite_name(registered.suite()));
     let condition = if registered.fixes_one_answer() {
         "regardless of who registered the model"

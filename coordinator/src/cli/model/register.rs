@@ -18,7 +18,7 @@ use obelysk_runtime::register::on_cluster;
 pub use obelysk_runtime::register::{LayoutRequest, Recipe, folder_bytes, old_registration_path};
 #[cfg(feature = "tools")]
 pub use obelysk_runtime::register::{open_encoder, register as register_with};
-pub use obelysk_sdk::{Basis, Format, Precision, RegisterOptions, Security, TestText, Trees};
+pub use obelysk_sdk::{Basis, Precision, RegisterOptions, Security, TestText};
 use std::path::Path;
 
 /// Runs `model register`.
@@ -33,7 +33,6 @@ pub fn run(out: &Out, home: &Home, args: RegisterArgs) -> Result<(), Failure> {
         .into_options()?
         .replace(args.replace)
         .suite(args.suite)
-        .codewords(args.codewords.into())
         .weights(args.weights)
         .hidden(args.hidden)
         .accept_low_fidelity(args.accept_low_fidelity)
@@ -43,9 +42,7 @@ pub fn run(out: &Out, home: &Home, args: RegisterArgs) -> Result<(), Failure> {
         .try_finer(args.try_finer)
         .attention(args.attention)
         .slice_weights(args.slice_weights)
-        .format(args.format)
         .security(args.security)
-        .trees(args.trees)
         .groups(args.groups.map(usize::from))
         .row_log(args.row_log);
     let options = args

@@ -16,7 +16,7 @@ pub struct ClusterArgs {
     /// Register on the cluster at this address: its nodes download, quantise and commit the layers,
     /// and the model is published there. SOURCE must be a preset, `hf:OWNER/NAME`,
     /// `s3://BUCKET/FOLDER` or `https://HOST/FOLDER`. Run the command again to resume.
-    #[arg(long, value_name = "ADDRESS", conflicts_with_all = ["codewords", "device"])]
+    #[arg(long, value_name = "ADDRESS", conflicts_with = "device")]
     pub coordinator: Option<String>,
     /// Admin credentials file written by `coordinator serve` [default: `coordinator/admin.toml` in
     /// the home folder].

@@ -10,7 +10,7 @@ use crate::cli::args::InspectArgs;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{Home, read_bounded};
 use crate::cli::common::output::{Out, format_size, hex, plural};
-use crate::cli::earlier_formats;
+use crate::cli::stored;
 use obelysk_gates::compressed::{CompressedProof, is_compressed, skip_to_header};
 use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::Circuit;
@@ -20,8 +20,7 @@ use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite as _, Poseidon252}
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::bytes::{BytesError, Reader};
 use obelysk_protocol::verifier::continued::is_continued;
-use obelysk_protocol::verifier::groups::{Group, ProofLayout, span_circuit};
-use obelysk_protocol::verifier::joint::read_compact_segment;
+use obelysk_protocol::verifier::groups::{Group, SpanProof, span_circuit};
 use obelysk_protocol::verifier::opening::{CombinedProof, read_masked_all};
 use obelysk_protocol::verifier::proof::{
     Header, SegmentProof, opening_shape, write_claims, write_segment,
@@ -56,7 +55,7 @@ pub struct SegmentSizes {
     row_counts: Vec<usize>,
 }
 
-/// The sizes of one layer group. A proof of an earlier format counts as one group.
+/// The sizes of one layer group. A proof without groups counts as one group.
 #[derive(Debug)]
 pub struct GroupSizes {
     pub spans: Vec<SegmentSizes>,
@@ -96,7 +95,7 @@ pub struct Parts {
 
 impl Parts {
     fn of(header: &Header) -> Self {
-        earlier_formats::inspect::parts(header).unwrap_or_else(|| {
+        stored::inspect::parts(header).unwrap_or_else(|| {
             // The commitment to hidden tokens follows the groups' roots.
             let text_roots = header.input().text_values();
             Self {
@@ -356,7 +355,8 @@ fn read_groups(
     reader: &mut Reader<'_>,
 ) -> Result<Vec<GroupSizes>, Failure> {
     let statement = LazyStatement::for_registered_suite(model, header.input(), header.mode)?;
-    let groups = ProofLayout::new(model, &statement.input)
+    let groups = model
+        .layout(statement.input.tokens())
         .groups()
         .iter()
         .map(|group| (parts.read_group)(model, &statement, group, reader))
@@ -377,7 +377,7 @@ pub fn read_group(
     reader: &mut Reader<'_>,
 ) -> Result<GroupSizes, Failure> {
     let spans = read_spans(model, statement, group, reader, |reader, circuit| {
-        read_compact_segment(reader, circuit, &model.opening())
+        SpanProof::read(reader, circuit, &model.opening()).map(Into::into)
     })?;
     let opening = Some(read_opening(model, &spans, reader)?);
     Ok(GroupSizes { spans, opening })

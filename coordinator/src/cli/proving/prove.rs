@@ -16,7 +16,7 @@ use obelysk_gates::compressed::Statement;
 use obelysk_sdk::error::RequestError;
 use obelysk_sdk::{Inference, Job, Model, ProveOptions, Prover};
 
-pub use crate::cli::earlier_formats::mode;
+pub use crate::cli::ungrouped::mode;
 
 /// The refusal of `--device` together with a cluster.
 pub const DEVICE_ON_CLUSTER: &str = "--device is for a proof in this process, not on a cluster: \

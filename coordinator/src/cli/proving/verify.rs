@@ -76,7 +76,7 @@ fn build_verifier<'a>(
     };
     let mut prompts = request_prompt::read(model.folder(), file)?;
     let verifier = ancestors.offer_to(expectations::build_verifier(model, args)?);
-    // An earlier release may have rendered the request as another prompt.
+    // A stored proof may have the prompt of another dialect.
     let is_proved = |prompt: &RequestPrompt| {
         let verifier = verifier.clone().prompt(Prompt::Ids(prompt.ids.clone()));
         verifier.prepare(proof).is_ok_and(|it| it.run().is_ok())

@@ -99,11 +99,6 @@ pub struct EndpointArgs {
     /// followed by s, m, h or d [default: 10s].
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     pub batch_wait: Option<u64>,
-    /// Prove each turn of a chat separately, as release 0.2.0 does, instead of the whole
-    /// conversation once. Use it if a program reads the folder `proofs` in the state folder
-    /// directly.
-    #[arg(long)]
-    pub released_proofs: bool,
     /// Let clients demand the compressed proof of a greedy answer, which has 0.4 MB for any model. Unless
     /// a model is a known one, its key list is derived at the first start, which takes minutes.
     #[arg(long)]
@@ -173,7 +168,6 @@ pub enum ProveArg {
     /// Prove every answer, unless the request has `"prove": false`.
     All,
     /// Prove an answer only if the request has `"prove": true`.
-    #[value(alias = "asked")]
     Requested,
     /// Prove no answers.
     None,
@@ -193,7 +187,6 @@ impl From<ProveArg> for Prove {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum SamplingArg {
     /// Sample as requested where that can be proved; otherwise reject the request.
-    #[value(alias = "drawn")]
     Sampled,
     /// Decode greedily, and list the ignored parameters in the response.
     Lenient,
@@ -561,7 +554,7 @@ pub struct StoreArgs {
     #[arg(long, value_enum, requires = "store")]
     pub privacy: Option<Privacy>,
     /// Allow uploading an unencrypted report to a public, permanent store, such as Arweave.
-    #[arg(long = "permanent", alias = "for-ever", requires = "store")]
+    #[arg(long = "permanent", requires = "store")]
     pub for_ever: bool,
 }
 

@@ -101,7 +101,7 @@ impl Memory {
 /// shortest link exceeds what a link may use.
 fn link_bytes(model: &Registered, tokens: usize, node_bytes: usize) -> Option<usize> {
     let rows = tokens.saturating_sub(MIN_LINK_ROWS)..tokens;
-    let shortest = LinkSize::new(LinkModel::new(&model.into()).ok()?, &rows, MIN_LINK_ROWS);
+    let shortest = LinkSize::new(LinkModel::new(model).ok()?, &rows, MIN_LINK_ROWS);
     let limit = node_limits(node_bytes as u64).memory_bytes;
     let decoder = model.descriptor.int16()?;
     let cells = (0..decoder.layers.len()).map(|layer| state_cells(decoder, layer, tokens));

@@ -272,7 +272,6 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let on_gpus = |gpus: &LocalGpus| ClusterGeneration::new(gpus.client.dialer(), gpu_model_ids);
     options.clusters.extend(gpus.as_ref().map(on_gpus));
     options.hidden_sampling = args.hidden_sampling.into();
-    options.released_proofs = args.released_proofs;
     options.data_key = data_key;
     options.shared = shared;
     let shared_url = shared_location.map(|location| location.url);

@@ -25,7 +25,6 @@ pub fn publish_compressed<'a>(args: &'a PublishArgs, home: &'a Path) -> CommandF
 ///
 /// # Errors
 /// Fails like `chain publish`.
-#[doc(hidden)]
 pub fn publish_answers<'a>(args: &'a PublishArgs, home: &'a Path) -> CommandFuture<'a> {
     Box::pin(publish(args, ANSWERS_CONTRACTS, home))
 }

@@ -12,10 +12,7 @@ use crate::receipt::Receipt;
 use crate::rpc::RpcFuture;
 use crate::session::{Session, Step, began, estimate, run, run_rest};
 use crate::session::{check_cost, check_signer};
-use crate::submit::{
-    ChainModel, EVENT, Submission, compressed, require_fourth_encoding, resolve_verifier,
-    resolve_verifier_for,
-};
+use crate::submit::{ChainModel, EVENT, Submission, compressed, require_fourth_encoding};
 use crate::{Account, ChainError, Felt};
 use obelysk_protocol::verifier::registered::Registered;
 use serde_json::{Value, json};
@@ -46,12 +43,6 @@ pub async fn register(
     let chain_model = ChainModel::new(model, proof)?;
     let account = args.account()?;
     let chain = args.pay.node.connect().await?;
-    // Anyone can register a model with an earlier verifier, so that must not keep it from being
-    // registered with the current one.
-    let args = &SubmitArgs {
-        contract: resolve_verifier(&chain, args.contract, |_| false).await?,
-        ..args.clone()
-    };
     check_verifier(&chain, &chain_model, args.contract, &account, home).await?;
     let subject = format!("model {:#x}", chain_model.key());
     let details = json!({ "key": chain_model.key(), "contract": args.contract });
@@ -137,28 +128,19 @@ pub fn register_and_deliver<'a>(
 ) -> CommandFuture<'a> {
     Box::pin(async move {
         let chain = args.pay.node.connect().await?;
-        let (args, submission) = redirect(&chain, args, account, submission.clone(), home).await?;
+        let (args, submission) = redirect(args, submission.clone());
         register_and_deliver_inner(&args, &chain, account, &submission, home).await
     })
 }
 
 /// Directs a submission to the verifier that `args.contract` stands for.
-async fn redirect(
-    chain: &Chain,
-    args: &SubmitArgs,
-    account: &Account,
-    submission: Submission,
-    home: &Path,
-) -> Result<(SubmitArgs, Submission), ChainError> {
-    let has_journal =
-        |contract| session_journal(chain, contract, account, &submission, home).exists();
-    let contract =
-        resolve_verifier_for(chain, args.contract, &submission.model, has_journal).await?;
+fn redirect(args: &SubmitArgs, submission: Submission) -> (SubmitArgs, Submission) {
+    let contract = submission.model.verifier(args.contract);
     let args = SubmitArgs {
         contract,
         ..args.clone()
     };
-    Ok((args, submission.with_contract(contract)))
+    (args, submission.with_contract(contract))
 }
 
 fn session_journal(
@@ -279,7 +261,6 @@ pub fn check_compressed<'a>(args: &'a SubmitArgs, home: &'a Path) -> RpcFuture<'
 ///
 /// # Errors
 /// Fails if the network has no such verifier.
-#[doc(hidden)]
 pub fn check_compressed_verifier<'a>(
     args: &'a SubmitArgs,
     account: &'a Account,
@@ -303,7 +284,6 @@ pub fn check_compressed_verifier<'a>(
 ///
 /// # Errors
 /// Fails if the account rejects its key, or if even the least likely fee exceeds the limit or the balance.
-#[doc(hidden)]
 pub fn check_funds<'a>(args: &'a SubmitArgs, account: &'a Account, gas: u64) -> RpcFuture<'a, ()> {
     Box::pin(async move {
         // A paymaster may pay the fees itself, and a dry run pays none. Fixed bounds replace the estimate.
@@ -339,7 +319,6 @@ pub fn check_funds<'a>(args: &'a SubmitArgs, account: &'a Account, gas: u64) -> 
 ///
 /// # Errors
 /// Fails if the node is unreachable.
-#[doc(hidden)]
 pub fn report_if_verified<'a>(
     args: &'a SubmitArgs,
     model: &'a ChainModel,
@@ -362,7 +341,7 @@ async fn submit_inner(
     let account = args.account()?;
     let submission = Submission::new(model, proof, args.contract, account.address(), args.salt)?;
     let chain = args.pay.node.connect().await?;
-    let (args, submission) = redirect(&chain, args, &account, submission, home).await?;
+    let (args, submission) = redirect(args, submission);
     let args = &args;
     let abi = check_verifier(&chain, &submission.model, args.contract, &account, home).await?;
     let is_registered = submission

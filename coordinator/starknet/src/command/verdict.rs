@@ -5,7 +5,7 @@ use crate::Felt;
 use crate::origin::{self, Role};
 use crate::release::VERIFIER_ADDRESS;
 use crate::rpc::RpcFuture;
-use crate::submit::{ChainModel, resolve_verifier_for};
+use crate::submit::ChainModel;
 use crate::terminal::note;
 use clap::Args;
 use serde_json::json;
@@ -41,7 +41,7 @@ impl VerdictArgs {
     ) -> RpcFuture<'a, Option<Report>> {
         Box::pin(async move {
             let chain = self.node.connect().await?;
-            let contract = resolve_verifier_for(&chain, self.contract, model, |_| false).await?;
+            let contract = model.verifier(self.contract);
             origin::check(&chain, contract, Role::Verifier, None).await?;
             model.preflight(&chain, contract).await?;
             let (key, claim) = (model.key(), model.claim());

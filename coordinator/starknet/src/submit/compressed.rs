@@ -14,7 +14,6 @@ use obelysk_protocol::chain::calldata::write_head;
 use obelysk_protocol::chain::calls::{self, ContractCall, MAX_CARRIED, invoke_felts, split_within};
 use obelysk_protocol::chain::{HALVES, NONCES, put_extension, query_arguments};
 use obelysk_protocol::circuit::padded::MAX_CHOICE_IDS;
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::segment::ClaimsProof;
@@ -31,13 +30,12 @@ const WORD_GAS: u64 = 97_500;
 
 /// The most tokens of a prompt and its answer that fit with any choices. The context has 14 words, and the output two
 /// for its format and for each choice.
-#[doc(hidden)]
 pub const MAX_ANSWERED_TOKENS: u32 = (MAX_WORDS - 14 - 2 * (1 + MAX_CHOICE_IDS)) as u32;
 
 /// Returns whether a model's proofs are compressed for the chain, as those of a default registration are.
 #[must_use]
 pub fn is_compressible(model: &Registered) -> bool {
-    Registration::from(model).has_default_commitments()
+    model.has_default_commitments()
 }
 
 /// Returns the number of words in a statement's context, ids and output.
@@ -128,7 +126,6 @@ impl Submission {
 ///
 /// # Errors
 /// As [`Submission::compressed`].
-#[doc(hidden)]
 pub fn wallet_transactions(
     proof: &WrappedProof,
     contract: Felt,

@@ -15,11 +15,13 @@ use obelysk_protocol::chain::calldata::{
 use obelysk_protocol::chain::{Session, parse, session};
 use obelysk_protocol::transcript::Poseidon252;
 use obelysk_protocol::verifier::aggregate::{
-    ForkSeeds, SegmentBoundaries, SegmentInstance, StatementView as _, open_statement, verify,
-    verify_segment,
+    ForkSeeds, SegmentBoundaries, SegmentInstance, StatementView as _,
 };
+use obelysk_protocol::verifier::parsed::verify;
 use obelysk_protocol::verifier::proof::{Proof, SegmentProof};
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::seed::open_statement;
+use obelysk_protocol::verifier::ungrouped::verify_segment;
 use obelysk_starknet::session::{Step, estimate};
 use obelysk_starknet::submit::Submission;
 use obelysk_starknet::transaction::Call;

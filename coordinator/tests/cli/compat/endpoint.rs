@@ -4,17 +4,18 @@
 use super::assert_superset;
 use super::session::{Request, Session, copy_private, expect_str, poll_until};
 use crate::toy::TestHome;
+use crate::toy::with_trees;
+use obelysk_sdk::Trees;
 use serde_json::{Value, json};
 
 const TOOL_CALL: &str = r#"<tool_call>{"name": "H", "arguments": {}}</tool_call>"#;
 /// The query with which verifiers of whole responses ask for proofs.
 const CONVERSATION_QUERY: &str = "scope=conversation&grammar=2";
 
+/// Registers a model with separate trees, as the stored ones beside it have.
 fn register(sandbox: &TestHome, folder: &str, name: &str) {
     sandbox
-        .run(&[
-            "model", "register", folder, "--name", name, "--trees", "separate",
-        ])
+        .register_with_sdk(folder, name, with_trees(Trees::Separate))
         .expect(0);
 }
 
@@ -137,7 +138,7 @@ fn endpoint_routes_are_backward_compatible() {
     let key = session.record("key create", "own");
     let key = expect_str(&key["key"]);
     let serve = "serve --model tiny --model words --model tools --public-model tiny \
-                 --public-model words --public-model tools --listen 127.0.0.1:0 --prove asked \
+                 --public-model words --public-model tools --listen 127.0.0.1:0 --prove requested \
                  --config serve.toml";
     let (server, ready) = session.start_server(serve);
     session.surface.add_json("serve: $", &ready);

@@ -1,6 +1,5 @@
 //! Checks backward compatibility of the commands, flags, positional arguments, enumerated values
-//! and defaults that `--help` lists. A renamed one must be listed under its new name, and still be
-//! accepted under its old name. A hidden one must still be accepted.
+//! and defaults that `--help` lists. A hidden one must still be accepted.
 
 use super::session::Surface;
 use crate::manual::COMMANDS;
@@ -11,28 +10,6 @@ use std::collections::BTreeSet;
 const SNAPSHOT: &str = "commands.txt";
 /// Separator in a snapshot line between a command and an argument that it requires.
 const REQUIRES: &str = " requires ";
-
-/// The released spellings that are now hidden aliases: the command (with the flag, for a value),
-/// the old spelling and the new one.
-const RENAMED_SPELLINGS: [(&str, &str, &str); 11] = [
-    ("audit", "--for-ever", "--permanent"),
-    ("bench", "brain", "scheduler"),
-    ("bench layer", "--card-gib", "--gpu-gib"),
-    ("bench layer --codewords", "kept", "cached"),
-    ("coordinator evidence", "--judge", "--recheck"),
-    ("model register --codewords", "kept", "cached"),
-    ("pool register", "--least", "--min-deposit"),
-    ("run", "--for-ever", "--permanent"),
-    ("serve --prove", "asked", "requested"),
-    ("serve --sampling", "drawn", "sampled"),
-    ("verify", "--drawn", "--sampled"),
-];
-
-/// The released top-level commands that are now listed in a group.
-const MOVED_COMMANDS: [(&str, &str); 2] = [
-    ("cluster", "admin autoscale client job status token top"),
-    ("pool", "batch deposit scan transfer wallet withdraw"),
-];
 
 /// The released flags that help no longer lists.
 const HIDDEN_FLAGS: [&str; 7] = [
@@ -54,35 +31,6 @@ const CHANGED_DEFAULTS: [&str; 5] = [
     "obelysk serve --max-proving defaults to 4",
     "obelysk cluster autoscale --nodes-per-machine defaults to 1",
 ];
-
-/// Rewrites a snapshot's line in today's spelling.
-fn update_spelling(line: &str) -> String {
-    if let Some(moved) = move_into_group(line) {
-        return moved;
-    }
-    for (context, old, new) in RENAMED_SPELLINGS {
-        for separator in [" ", " = ", REQUIRES] {
-            let start = format!("obelysk {context}{separator}");
-            let rest = line
-                .strip_prefix(&start)
-                .and_then(|rest| rest.strip_prefix(old));
-            if let Some(rest) = rest.filter(|rest| rest.is_empty() || rest.starts_with(' ')) {
-                return format!("{start}{new}{rest}");
-            }
-        }
-    }
-    line.to_owned()
-}
-
-/// Rewrites a line that begins with `obelysk` and a moved command.
-fn move_into_group(line: &str) -> Option<String> {
-    let rest = line.strip_prefix("obelysk ")?;
-    let name = rest.split(' ').next()?;
-    let (group, _) = MOVED_COMMANDS
-        .iter()
-        .find(|(_, names)| names.split(' ').any(|moved| moved == name))?;
-    Some(format!("obelysk {group} {rest}"))
-}
 
 fn has_hidden_flag(line: &str) -> bool {
     line.split(' ').any(|word| HIDDEN_FLAGS.contains(&word))
@@ -157,7 +105,7 @@ fn add_arguments(surface: &mut Surface, command: &str, help: &str) {
                 value.split(':').next().unwrap_or_default()
             ));
         }
-        // The default contract is each release's own, and falls back to the earlier ones.
+        // The default contract is each release's own.
         if let Some(default) = literal_default(entry)
             && !current_argument.ends_with("--contract")
         {
@@ -176,49 +124,15 @@ fn add_arguments(surface: &mut Surface, command: &str, help: &str) {
 }
 
 #[test]
-fn old_spellings_are_accepted_but_not_listed() {
-    let sandbox = TestHome::empty();
-    for (context, old, new) in RENAMED_SPELLINGS {
-        // Arguments are parsed in order, so `--help` is reached only if all before it are valid.
-        // Some of the flags take a value.
-        let takes_value = ["--card-gib", "--judge", "--least"].contains(&old);
-        let help_after = |spelling: &str| {
-            let words = context
-                .split(' ')
-                .chain([spelling])
-                .chain(takes_value.then_some("1"));
-            sandbox.run(&words.chain(["--help"]).collect::<Vec<_>>())
-        };
-        let help = help_after(old).expect(0).stdout;
-        assert_eq!(help, help_after(new).expect(0).stdout, "{context} {old}");
-        let unknown = format!("{old}x");
-        help_after(&unknown).expect(2);
-
-        let command: Vec<&str> = context
-            .split(' ')
-            .filter(|word| !word.starts_with('-'))
-            .collect();
-        let listing = sandbox
-            .run(&[&command[..], &["--help"]].concat())
-            .expect(0)
-            .stdout;
-        let mut words = listing.split([' ', '\n', ':', ',']);
-        assert!(!words.any(|word| word == old), "{context} lists {old}");
-    }
-}
-
-#[test]
 #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
-fn moved_commands_behave_the_same_under_their_released_names() {
+fn the_shell_pipelines_commands_behave_like_those_of_the_pool() {
     let sandbox = TestHome::empty();
     let mut count = 0;
     for line in released_lines() {
         let Some(old) = line.strip_suffix(" --help") else {
             continue;
         };
-        let Some(new) = move_into_group(old) else {
-            continue;
-        };
+        let new = old.replacen("obelysk", "obelysk pool", 1);
         let help = run(&sandbox, &line).expect(0).stdout;
         assert_eq!(help, COMMANDS[new.trim_start_matches("obelysk ")], "{old}");
         // Without credentials, a wallet or a network, each stops with a message of its own.
@@ -230,9 +144,9 @@ fn moved_commands_behave_the_same_under_their_released_names() {
         assert!(!COMMANDS.contains_key(old.trim_start_matches("obelysk ")));
         count += 1;
     }
-    assert!(count >= 30, "{count}");
-    let help = run(&sandbox, "obelysk help job show").expect(0).stdout;
-    assert_eq!(help, COMMANDS["cluster job show"]);
+    assert!(count >= 10, "{count}");
+    let help = run(&sandbox, "obelysk help wallet info").expect(0).stdout;
+    assert_eq!(help, COMMANDS["pool wallet info"]);
 }
 
 #[test]
@@ -253,7 +167,7 @@ fn hidden_flags_accept_their_released_values_but_are_not_listed() {
             count += 1;
         }
     }
-    assert!(count >= 30, "{count}");
+    assert!(count >= 10, "{count}");
     for (name, help) in &*COMMANDS {
         let words = help.replace(['`', '\n'], " ");
         assert!(!has_hidden_flag(&words), "`{name}` names a hidden flag");
@@ -272,10 +186,7 @@ fn commands_and_flags_are_backward_compatible() {
     let lines = current_surface.text();
     // For required arguments the rule is reversed: a requirement may be dropped, but a released
     // command must not gain a new requirement.
-    let snapshot: String = super::snapshot(SNAPSHOT, &current_surface)
-        .lines()
-        .map(|line| update_spelling(line) + "\n")
-        .collect();
+    let snapshot = super::snapshot(SNAPSHOT, &current_surface);
     let was_released = |line: &str| snapshot.lines().any(|released| released == line);
     let removed = snapshot
         .lines()

@@ -207,12 +207,10 @@ fn json_keys_of_local_commands_are_backward_compatible() {
     record_response_commands(&mut session);
     record_run_commands(&mut session);
     record_secret_commands(&mut session);
-    session.record("bench brain", "--nodes 2 --jobs 1 --segments 2");
     session.record(
         "bench generate",
         "--model tiny --sequences 1 --tokens 2 --prompt-tokens 2",
     );
-    session.record("bench gates", "--compressions 16 --products 16");
     session.record("completions", "bash");
     session.record("manual", "man");
     assert_superset("local.txt", &session.surface);

@@ -8,7 +8,7 @@ use crate::nodes::{Running, coordinator_command};
 use crate::replication::wait_until;
 use crate::stand_in::stand_in;
 use crate::toy::TestHome;
-use obelysk_coordinator::netem::{Faults, UdpRelay};
+use obelysk_netem::{Faults, UdpRelay};
 use obelysk_test_driver::{FAULT_PREFIX, Setting};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

@@ -80,14 +80,6 @@ fn prove(cluster: &Cluster, options: &str) {
 }
 
 #[test]
-#[ignore = "long: proves without layer groups"]
-fn a_false_head_is_quarantined_without_layer_groups() {
-    let (_, cluster) = cluster_with_a_false_head(&["--trees", "separate"]);
-    prove(&cluster, "");
-    cluster.expect_quarantine_of_node0();
-}
-
-#[test]
 #[ignore = "long: one of several lies of a stage"]
 fn a_false_head_is_quarantined_for_a_job_with_token_lists() {
     let (_, cluster) = cluster_with_a_false_head(&["--groups", "3"]);

@@ -192,13 +192,7 @@ fn check_refusals(cluster: &Cluster, folder: &str, upstream: &str) {
     ] {
         assert_refused(run(line), "give --coordinator");
     }
-    for command in [
-        "demo",
-        "bench",
-        "bench generate",
-        "bench cluster",
-        "bench scale",
-    ] {
+    for command in ["demo", "bench", "bench generate", "bench scale"] {
         assert_refused(
             run(&format!("{command} --model")),
             "does not use a running cluster",

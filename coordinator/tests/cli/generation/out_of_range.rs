@@ -14,7 +14,7 @@ fn clipping_home() -> TestHome {
     changed_home(|model| {
         let layer = &mut model.layers[0];
         // As in a real table, no negative activation is as large as the limit.
-        let limit = 1 - layer.activation_table().iter().min().unwrap();
+        let limit = 1 - layer.activation.iter().min().unwrap();
         toy::clip_activation(layer, limit);
     })
 }

@@ -6,7 +6,7 @@ use crate::faults::wait_until;
 use crate::metadata_service::MetadataService;
 use crate::nodes::{Running, coordinator_command, node, token};
 use crate::toy::TestHome;
-use obelysk_coordinator::netem::{Faults, TcpRelay};
+use obelysk_netem::{Faults, TcpRelay};
 use serde_json::Value;
 use std::process::{Command, Stdio};
 

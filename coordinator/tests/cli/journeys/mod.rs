@@ -40,7 +40,7 @@ enum Choice {
     Blake2s,
     Poseidon,
     Grouped,
-    /// The trees of earlier releases: joint, or separate for hidden weights.
+    /// One joint tree, or separate trees for hidden weights.
     Ungrouped,
     OneTurn,
     /// Two turns, which share a conversation's proof if the model can have one.

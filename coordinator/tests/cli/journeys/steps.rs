@@ -2,6 +2,7 @@
 
 use obelysk_model::tiny::{self, Family, Options, Variant};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_sdk::Trees;
 use obelysk_test_support::http::{MockServer, Response};
 use obelysk_test_support::quick_or_long;
 use serde_json::{Value, json};
@@ -100,7 +101,11 @@ pub fn refusal(pair: &[Choice; 2]) -> String {
     write_chosen_checkpoint(&owner, pair);
     // A refusal at the start needs no request to any server.
     let server = MockServer::start(|_| Response::new(503, ""));
-    let flags = registration_flags(pair);
+    let mut flags = registration_flags(pair);
+    if pair.contains(&Ungrouped) {
+        // The command gives only a contract's model no groups.
+        flags += " --suite poseidon252";
+    }
     let output = if pair.contains(&ClusterRegistered) {
         let cluster = Cluster::start(1, "auto", "");
         owner.try_run(&format!(
@@ -127,11 +132,9 @@ fn registration_flags(choices: &[Choice]) -> String {
         Hidden => " --hidden",
         Fine => " --attention fine",
         Standard if choices.contains(&Hybrid) => " --attention standard",
-        // This suite prefers int8 weights, which nodes neither register nor generate with.
-        Poseidon => " --suite poseidon252 --weights int16",
-        Grouped if choices.contains(&Hidden) || choices.contains(&Poseidon) => " --trees groups",
-        Ungrouped if choices.contains(&Hidden) => " --trees separate",
-        Ungrouped => " --trees joint",
+        Poseidon => " --suite poseidon252",
+        Grouped if choices.contains(&Poseidon) => " --groups 2",
+        Ungrouped => " --groups 1",
         _ => "",
     });
     format!("--name tiny{}", flags.collect::<String>())
@@ -282,13 +285,28 @@ impl<'a> Journey<'a> {
         self.has(Poseidon) || self.has(Gpu)
     }
 
+    /// Registers a folder on the owner's machine, as the journey's choices say.
+    fn register_as(&self, source: &str, name: &str, device_flags: &str) {
+        if self.has(Ungrouped) && self.has(Blake2s) {
+            // Such a model stands for a stored one, which the command no longer makes.
+            let trees = if self.has(Hidden) {
+                Trees::Separate
+            } else {
+                Trees::Joint
+            };
+            let options = crate::toy::with_trees(trees).hidden(self.has(Hidden));
+            let home = &self.owner.home;
+            home.register_with_sdk(source, name, options).expect(0);
+        } else {
+            let flags = registration_flags(self.choices).replace("tiny", name);
+            self.owner
+                .run(&format!("model register {source} {flags} {device_flags}"));
+        }
+    }
+
     /// Registers the checkpoint on the owner's machine, and returns the model id.
     fn register(&self) -> Value {
-        let flags = registration_flags(self.choices);
-        self.owner.run(&format!(
-            "model register checkpoint {flags} {}",
-            self.owner.device_flags()
-        ));
+        self.register_as("checkpoint", "tiny", self.owner.device_flags());
         let file = "home/models/tiny/registered.obr";
         let mut registered = Registered::read(&self.owner.home.read(file)).unwrap();
         assert_eq!(registered.is_grouped(), self.has(Grouped));
@@ -303,6 +321,7 @@ impl<'a> Journey<'a> {
                 g_seed: 0,
                 g_fold: 0,
                 g_query: 0,
+                ..SecurityParams::standard(1)
             }
             .joint();
             self.owner.home.write(file, &registered.write());
@@ -574,8 +593,7 @@ impl<'a> Journey<'a> {
         } else {
             scripted::write_checkpoint(&self.owner.home, "scripted");
         }
-        let flags = registration_flags(self.choices).replace("tiny", "agent");
-        self.owner.run(&format!("model register scripted {flags}"));
+        self.register_as("scripted", "agent", "");
         if let Some(cluster) = &self.cluster {
             self.owner
                 .run(&format!("model push agent {}", cluster.admin));
@@ -584,7 +602,7 @@ impl<'a> Journey<'a> {
         // The stand-in GPU would take long to prove this, and has just proved other masks.
         let is_proved = quick_or_long(self.has(Cpu), true);
         let serve = format!(
-            "serve --model agent --port 0 --prove asked --state agent-state {}",
+            "serve --model agent --port 0 --prove requested --state agent-state {}",
             self.prover_flags
         );
         let server = Server::spawn(&mut client.command(&serve));

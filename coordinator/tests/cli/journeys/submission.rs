@@ -31,7 +31,7 @@ fn model_owner() -> Machine {
     tiny::write(Family::Llama, &owner.home.path("checkpoint"), 1, &options).unwrap();
     owner.home.write_short_texts("checkpoint");
     owner.run(
-        "model register checkpoint --name tiny --suite poseidon252 --trees joint --weights int16",
+        "model register checkpoint --name tiny --suite poseidon252 --groups 1 --weights int16",
     );
     let file = "home/models/tiny/registered.obr";
     let mut registered = Registered::read(&owner.home.read(file)).unwrap();
@@ -40,6 +40,7 @@ fn model_owner() -> Machine {
         g_seed: 0,
         g_fold: 0,
         g_query: 0,
+        ..SecurityParams::standard(1)
     }
     .joint();
     owner.home.write(file, &registered.write());

@@ -4,7 +4,7 @@
 use super::{Replica, start_group, wait_for_group, wait_until};
 use crate::nodes::Running;
 use crate::toy::TestHome;
-use obelysk_coordinator::netem::{Faults, UdpRelay};
+use obelysk_netem::{Faults, UdpRelay};
 use obelysk_node::CoordinatorAddress;
 use obelysk_node::identity::{Credential, send_request, unix_now};
 use obelysk_node::service::{self, Dialer, jobs};

@@ -1,5 +1,4 @@
-//! Tests the job commands against coordinators that this release cannot be: one that returns a
-//! wrong proof, and one without the jobs and accounts services.
+//! Tests that a fetched proof is verified, against a coordinator that returns a wrong one.
 
 use crate::toy::TestHome;
 use obelysk_node::identity::{Credential, Id, NodeKey, write_private};
@@ -7,10 +6,7 @@ use obelysk_node::service::jobs::{JobState, JobStatus, Request, Response};
 use obelysk_node::service::{self, Opening};
 use obelysk_node::transport::quinn::{RecvStream, SendStream};
 use obelysk_node::transport::{Fingerprint, SERVER_NAME, ServerTls, listen, write_message};
-use obelysk_protocol::wire::{
-    self, AdminDone, BlobRef, ClientEntry, Clients, Coordinators, JobEntry, Jobs,
-    MAX_CONTROL_BYTES, Message,
-};
+use obelysk_protocol::wire::{Coordinators, MAX_CONTROL_BYTES, Message};
 use obelysk_sdk::Model;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::sign::SingleCertAndKey;
@@ -26,9 +22,9 @@ struct FinishedJob {
     proof: Vec<u8>,
 }
 
-/// Starts a coordinator on loopback, and writes its credential `admin.toml`. Without a job, it has
-/// no services. It stops with the returned runtime.
-fn start(home: &TestHome, job: Option<FinishedJob>) -> Runtime {
+/// Starts a coordinator on loopback, and writes its credential `admin.toml`. It stops
+/// with the returned runtime.
+fn start(home: &TestHome, job: FinishedJob) -> Runtime {
     let authority_key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -71,7 +67,7 @@ fn start(home: &TestHome, job: Option<FinishedJob>) -> Runtime {
                     return;
                 };
                 while let Ok((send, recv)) = connection.accept_bi().await {
-                    answer(job.as_ref().as_ref(), send, recv).await;
+                    answer(&job, send, recv).await;
                 }
             });
         }
@@ -79,14 +75,13 @@ fn start(home: &TestHome, job: Option<FinishedJob>) -> Runtime {
     runtime
 }
 
-async fn answer(job: Option<&FinishedJob>, mut send: SendStream, mut recv: RecvStream) {
+async fn answer(job: &FinishedJob, mut send: SendStream, mut recv: RecvStream) {
     let opening = service::read_opening(&mut recv, MAX_CONTROL_BYTES).await;
-    match (opening.unwrap(), job) {
-        (Some(Opening::Message(query)), _) => {
+    match opening.unwrap() {
+        Some(Opening::Message(query)) => {
             write_message(&mut send, &reply_to(query)).await.unwrap();
         }
-        (_, None) => service::refuse_unknown(&mut send).await.unwrap(),
-        (_, Some(job)) => {
+        _ => {
             service::accept(&mut send).await.unwrap();
             service::receive::<Request>(&mut recv, 0).await.unwrap();
             let status = Response::Job(Box::new(job.status.clone()));
@@ -98,45 +93,14 @@ async fn answer(job: Option<&FinishedJob>, mut send: SendStream, mut recv: RecvS
     }
 }
 
-/// Answers the admin queries of release 0.2.0, with one client and one waiting job.
+/// Answers the query with which a command finds the leader.
 fn reply_to(query: Message) -> Message {
-    let job = JobEntry {
-        job: JOB,
-        model: [2; 32],
-        segments: 4,
-        state: wire::JobState::Waiting as u8,
-        submitted_unix_s: 1,
-        ended_unix_s: 0,
-        accepted: [4, 0, 0, 0],
-        core_us: [10, 0, 0, 0],
-        left_ms: 3000,
-        proof: BlobRef::of(&[]),
-        reason: String::new(),
-    };
-    let client = ClientEntry {
-        client: [3; 32],
-        name: "search".to_owned(),
-        created_unix_s: 1,
-        expires_unix_s: 1 << 40,
-        revoked: false,
-    };
-    match query {
-        Message::CoordinatorsGet(_) => Message::Coordinators(Coordinators {
-            leads: true,
-            leader: String::new(),
-            all: Vec::new(),
-        }),
-        Message::JobsAfter(after) => Message::Jobs(Jobs {
-            jobs: Vec::from_iter((after.job < job.job).then_some(job)),
-        }),
-        Message::ClientsAfter(after) => Message::Clients(Clients {
-            clients: Vec::from_iter((after.client < client.client).then_some(client)),
-        }),
-        Message::JobCancel(target) if target.job == JOB => Message::AdminDone(AdminDone {
-            text: "cancelled".to_owned(),
-        }),
-        other => panic!("unexpected query {other:?}"),
-    }
+    assert!(matches!(query, Message::CoordinatorsGet(_)), "{query:?}");
+    Message::Coordinators(Coordinators {
+        leads: true,
+        leader: String::new(),
+        all: Vec::new(),
+    })
 }
 
 #[test]
@@ -148,7 +112,7 @@ fn a_fetched_proof_is_verified_before_it_is_written_and_speaks_for_itself() {
         let mut status = JobStatus::new(Id(JOB), Id(model.id()));
         status.state = JobState::Done;
         status.tokens = 99;
-        let _coordinator = start(&home, Some(FinishedJob { status, proof }));
+        let _coordinator = start(&home, FinishedJob { status, proof });
         let line = "job fetch ab --admin admin.toml --out p.obk --json";
         home.run(&line.split(' ').collect::<Vec<_>>())
     };
@@ -160,29 +124,4 @@ fn a_fetched_proof_is_verified_before_it_is_written_and_speaks_for_itself() {
     assert_eq!(fetched["ids"], json!([3, 1, 4]));
     assert_eq!(fetched["tokens"], 3);
     assert!(home.read("p.obk") == valid);
-}
-
-#[test]
-fn released_commands_work_without_the_new_services_and_the_others_say_so() {
-    let home = TestHome::empty();
-    let _coordinator = start(&home, None);
-    let run = |line: &str| {
-        let line = format!("{line} --admin admin.toml --json");
-        home.run(&line.split(' ').collect::<Vec<_>>())
-    };
-    let jobs = run("job list").expect(0).json();
-    assert_eq!(jobs[0]["state"], "waiting");
-    assert_eq!(jobs[0]["left_s"], 3.0);
-    assert_eq!(jobs[0].get("owner"), Some(&json!(null)));
-    assert_eq!(run("job cancel ab").expect(0).json()["done"], "cancelled");
-    run("job cancel cd").expect(2);
-    let clients = run("client list").expect(0).json();
-    assert_eq!(clients[0].get("limits"), Some(&json!(null)));
-    for line in [
-        "job wait ab",
-        "client usage",
-        "client update search --weight 2",
-    ] {
-        assert!(run(line).expect(3).stderr.contains("upgrade"), "{line}");
-    }
 }

@@ -3,9 +3,6 @@
 use super::{Team, column};
 use crate::compressing::{PROVE, machine_with_key, stored};
 use crate::journeys::cluster::{Cluster, Machine, wait_until};
-use obelysk_node::service::tasks::{COMPRESSION_RUN, Request, Response};
-use obelysk_node::service::{self, tasks};
-use obelysk_runtime::cluster::{admin, credentials};
 use serde_json::json;
 
 /// Returns a team with the model `grouped` and its proof `p.obk`, and the command that compresses that.
@@ -112,35 +109,6 @@ fn prove_refuses_before_proving_what_it_could_not_compress() {
         assert!(output.expect(2).stderr.contains(cause), "{flags}");
     }
     assert!(!machine.home.path("p.obk").exists());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_earlier_client_keeps_its_service_and_its_registration_is_a_job() {
-    let cluster = Cluster::start(1, "auto", "");
-    let file = cluster.coordinators[0]
-        .home
-        .path("home/coordinator/admin.toml");
-    let credential = credentials::read_credential(&file).unwrap().unwrap();
-    let mut dialer = admin::dialer(&credential).unwrap();
-    let mut streams = Vec::new();
-    for name in [COMPRESSION_RUN, "tiny"] {
-        let mut stream = dialer.open(tasks::SERVICE).await.unwrap();
-        let open = Request::Open {
-            name: name.to_owned(),
-            source: "hf:org/model".to_owned(),
-            knows_machines: true,
-        };
-        service::send(&mut stream.send, &open, &[]).await.unwrap();
-        let answer = service::receive(&mut stream.recv, 1 << 20).await.unwrap();
-        assert!(
-            matches!(answer, Some((Response::Opened { .. }, _))),
-            "{answer:?}"
-        );
-        streams.push(stream);
-    }
-    let listed = cluster.run("job list");
-    assert_eq!(column(&listed, "kind"), ["register"]);
-    assert_eq!(column(&listed, "model_name"), ["tiny"]);
 }
 
 /// Returns the CPU seconds that the nodes' processes have used.

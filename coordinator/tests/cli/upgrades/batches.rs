@@ -5,7 +5,7 @@ use serde_json::json;
 
 #[test]
 fn batch_files_give_the_results_of_their_prompts() {
-    let home = decoder_home("");
+    let home = decoder_home(obelysk_sdk::Weights::Int16);
     let generate = |file: &str, text: &str| {
         home.write(file, text.as_bytes());
         run(

@@ -1,10 +1,11 @@
 //! Tests models with int8 weights on a cluster, whose clients generate with them. The built-in
-//! model is one, and must keep its released ids.
+//! model was one, and its ids must keep working.
 
 use super::{NEW, OLD, command, decoder_home, recipe, run};
 use crate::endpoint::Server;
 use crate::nodes::{Running, coordinator_with, node, token};
 use crate::toy::TestHome;
+use obelysk_sdk::Weights;
 use serde_json::json;
 
 const PROMPT: &str = "--ids 5,6 --max-tokens 2";
@@ -69,7 +70,7 @@ impl Cluster {
 #[test]
 #[ignore = "long: proves int8 decoders"]
 fn a_client_generates_with_int8_weights_or_is_refused_at_the_start() {
-    let owner = decoder_home("--weights int8");
+    let owner = decoder_home(Weights::Int8);
     let cluster = Cluster::start(&owner, "tiny");
     cluster.assert_answers(&owner, &owner, "tiny");
     let stranger = TestHome::empty();
@@ -92,11 +93,10 @@ fn a_client_generates_with_int8_weights_or_is_refused_at_the_start() {
 fn pocket_of_either_release_answers_a_client_with_an_empty_home() {
     for release in [OLD, NEW] {
         let owner = TestHome::empty();
-        run(
-            &owner,
-            &format!("model register pocket {}", recipe(release)),
-        )
-        .expect(0);
+        let options = recipe(release).weights(Weights::Int8);
+        owner
+            .register_with_sdk("pocket", "pocket", options)
+            .expect(0);
         Cluster::start(&owner, "pocket").assert_answers(&TestHome::empty(), &owner, "pocket");
     }
 }

@@ -9,9 +9,10 @@ mod recipes;
 mod requests;
 mod submission;
 
-use crate::registering::write_checkpoint;
-use crate::toy::{RunOutput, TestHome};
+use crate::registering::{format_2, write_checkpoint};
+use crate::toy::{RunOutput, TestHome, with_trees};
 use obelysk_model::tiny::{Family, Options};
+use obelysk_sdk::{Basis, Precision, RegisterOptions, TestText, Trees, Weights};
 use serde_json::Value;
 use std::process::Command;
 
@@ -20,11 +21,13 @@ const OLD: &str = "4107a5c";
 const NEW: &str = "7ca264fa";
 
 /// Returns the options that give a release's ids.
-fn recipe(release: &str) -> &'static str {
+fn recipe(release: &str) -> RegisterOptions {
     match release {
-        OLD => "--trees separate --format 2 --basis original --precision standard --test-text full",
-        NEW => "--trees joint",
-        _ => "",
+        OLD => format_2()
+            .basis(Basis::Original)
+            .precision(Precision::Standard)
+            .test_text(TestText::Full),
+        _ => with_trees(Trees::Joint),
     }
 }
 
@@ -54,8 +57,8 @@ fn warns(output: &RunOutput, text: &str) -> bool {
         .any(|warning| warning.as_str().unwrap().contains(text))
 }
 
-/// Creates a home folder with a decoder `tiny`, registered with these options.
-fn decoder_home(options: &str) -> TestHome {
+/// Creates a home folder with a decoder `tiny`, with joint trees and these weights.
+fn decoder_home(weights: Weights) -> TestHome {
     let home = TestHome::empty();
     let shape = Options {
         layers: 1,
@@ -63,10 +66,7 @@ fn decoder_home(options: &str) -> TestHome {
         ..Options::for_family(Family::Llama)
     };
     write_checkpoint(&home, Family::Llama, &shape);
-    run(
-        &home,
-        &format!("model register float --name tiny {} {options}", recipe(NEW)),
-    )
-    .expect(0);
+    home.register_with_sdk("float", "tiny", recipe(NEW).weights(weights))
+        .expect(0);
     home
 }

@@ -4,11 +4,14 @@ use super::{NEW, OLD, command, recipe, released, run, warns};
 use crate::registering::{
     break_quantisation_of_layer_1, model_id, register_with_recipe, write_checkpoint,
 };
-use crate::toy::{RunOutput, TestHome};
+use crate::toy::{RunOutput, TestHome, with_trees};
 use obelysk_model::tiny::{Family, Options, WeightFormat};
 use obelysk_node::ModelFolder;
+use obelysk_sdk::{Trees, Weights};
 use obelysk_test_support::http::{MockServer, Response};
 use serde_json::Value;
+
+const DOWNLOAD: &str = "home/cache/hf-HuggingFaceTB--SmolLM2-135M-Instruct";
 
 fn checkpoint(family: Family) -> TestHome {
     let home = TestHome::empty();
@@ -26,8 +29,7 @@ impl User {
     fn new() -> Self {
         let home = checkpoint(Family::Llama);
         std::fs::create_dir_all(home.path("home/cache")).unwrap();
-        let download = home.path("home/cache/hf-HuggingFaceTB--SmolLM2-135M-Instruct");
-        std::fs::rename(home.path("float"), download).unwrap();
+        std::fs::rename(home.path("float"), home.path(DOWNLOAD)).unwrap();
         let hub = MockServer::start(|_| Response::new(404, ""));
         Self { home, hub }
     }
@@ -40,7 +42,12 @@ impl User {
 
     /// Proves with a release's registration of a preset.
     fn prove_as(&self, release: &str, preset: &str) -> Vec<u8> {
-        self.run(&format!("model register {preset} {}", recipe(release)))
+        let (source, options) = match preset {
+            "pocket" => (preset, recipe(release).weights(Weights::Int8)),
+            _ => (DOWNLOAD, recipe(release)),
+        };
+        self.home
+            .register_with_sdk(source, preset, options)
             .expect(0);
         self.prove(preset)
     }
@@ -104,7 +111,8 @@ fn a_name_that_the_user_registered_needs_a_pinned_id_for_another_recipe() {
     let old_proof = User::new().prove_as(OLD, "smollm2");
     let owner = User::new();
     owner
-        .run("model register smollm2 --trees separate")
+        .home
+        .register_with_sdk(DOWNLOAD, "smollm2", with_trees(Trees::Separate))
         .expect(0);
     let rejected = owner.verify(&old_proof, "smollm2").expect(1);
     assert!(
@@ -147,7 +155,9 @@ fn a_home_folders_history_decides_nothing_but_a_name_keeps_its_id() {
         ("defaults.json", r#"{"format":1,"release":"4107a5c"}"#),
     ] {
         let home = TestHome::empty();
-        let old_id = register(&home, "--name old --trees separate");
+        home.save_integer_toy("integer", 5);
+        let old = home.register_with_sdk("integer", "old", with_trees(Trees::Separate));
+        let old_id = model_id(&old.expect(0));
         home.write(&format!("home/{file}"), content.as_bytes());
         assert_ne!(old_id, current_id);
         assert_eq!(register(&home, "--name toy"), current_id);
@@ -182,11 +192,8 @@ fn a_prover_cannot_pass_the_fidelity_gate_by_choosing_a_recipe() {
     write_checkpoint(&home, Family::Llama, &options);
     break_quantisation_of_layer_1(&home, options.width);
     run(&home, "model register float --name m").expect(2);
-    let line = format!(
-        "model register float --name m --accept-low-fidelity {}",
-        recipe(OLD)
-    );
-    let accepted = run(&home, &line).expect(0);
+    let options = recipe(OLD).accept_low_fidelity(true);
+    let accepted = home.register_with_sdk("float", "m", options).expect(0);
     assert!(accepted.stderr.contains("Most is lost in layer 1"));
 
     run(

@@ -26,7 +26,7 @@ fn chat(server: &Server, fields: &Value) -> HttpResponse {
 
 #[test]
 fn a_parameter_is_obeyed_or_refused_unless_it_changes_nothing() {
-    let home = decoder_home("");
+    let home = decoder_home(obelysk_sdk::Weights::Int16);
     let server = serve(&home, "--prove none");
     let pinned = &released()["requests"];
     // The released answer to this one was without its `min_p`.
@@ -103,7 +103,7 @@ fn a_parameter_is_obeyed_or_refused_unless_it_changes_nothing() {
 
 #[test]
 fn the_verdict_warns_of_skipped_fields_and_concatenated_parts() {
-    let home = decoder_home("");
+    let home = decoder_home(obelysk_sdk::Weights::Int16);
     let prove = "prove --model tiny --chat --prompt ab --max-tokens 1 --out p.obk";
     run(&home, prove).expect(0);
     let parts = json!([{ "type": "text", "text": "a" }, { "type": "text", "text": "b" }]);

@@ -2,10 +2,9 @@
 //! assembling the proof and answering the client.
 
 use super::{Event, JOB, Simulation, TOY};
-use crate::toy::{CompletedStep, join_results};
+use crate::toy::join_results;
 use obelysk_coordinator::core::{Effect, Input};
 use obelysk_coordinator::ledger::JobOutcome;
-use obelysk_node::engine::Checker;
 use obelysk_protocol::wire::BlobRef;
 
 impl Simulation {
@@ -121,45 +120,20 @@ impl Simulation {
             Effect::Finish {
                 job,
                 spec,
-                commits,
                 challenge,
-                proves,
-                opens,
-                joint,
+                pieces,
             } => {
-                let [
-                    Some(commit_results),
-                    Some(prove_results),
-                    Some(open_results),
-                ] = [&commits, &proves, &opens].map(|list| self.load_blobs(term, list))
-                else {
+                let Some(pieces) = self.load_blobs(term, &pieces) else {
                     return;
                 };
                 let Some(spec_and_challenge) = self.load_blobs(term, &[spec, challenge]) else {
                     return;
                 };
-                let joint = match joint {
-                    None => None,
-                    Some((step, parts)) => {
-                        let (Some(mut bytes), Some(parts)) = (
-                            self.load_blobs(term, &[step]),
-                            self.load_blobs(term, &parts),
-                        ) else {
-                            return;
-                        };
-                        Some(CompletedStep {
-                            blob: step,
-                            bytes: bytes.remove(0),
-                            parts,
-                        })
-                    }
-                };
                 let input = join_results(
                     job,
                     &spec_and_challenge[0],
-                    &[commit_results, prove_results, open_results],
+                    &pieces,
                     &spec_and_challenge[1],
-                    joint,
                     |bytes| self.store_blob(bytes),
                 );
                 self.schedule(delay, Event::Local(term, input));

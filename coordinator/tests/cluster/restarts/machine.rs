@@ -215,7 +215,13 @@ impl Simulation {
         let extra = &bytes[assignment.inputs.len()];
         let spec = &bytes[assignment.inputs.len() + 1];
         let cheat = self.machine(machine_id).cheat_in(assignment.work);
-        let honest_result = TOY.compute_with(cheat, spec, assignment.work, &inputs, extra);
+        let honest_result = TOY.group_job(spec).compute(
+            assignment.work.kind,
+            assignment.work.segment,
+            &inputs,
+            extra,
+            cheat,
+        );
         let lie_percent = self.machine(machine_id).lie_percent;
         if self.random.percent(lie_percent) {
             let mut lie = honest_result

@@ -5,7 +5,7 @@
 //! Invariants of every run: no item is accepted twice unless it was retracted in between; nothing
 //! is acknowledged before it is committed; no epoch (a lease's unique number) is assigned twice; an
 //! admitted job ends, and its client receives the same bytes as in a fault-free run; queues stay
-//! short. Three seeds in four have layer groups, with the invariants of `group_rules`.
+//! short. They also have the invariants of `group_rules`.
 //!
 //! The scheduler, the outbox and the ledger (the state that the log's entries build) are the
 //! server's own. Only the log, disk, network and time are simulated. The scheduler turns inputs
@@ -19,7 +19,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::group_rules::{Cheater, Coverage, Format, GroupBug, GroupRules};
+use crate::group_rules::{Cheater, Coverage, GroupBug, GroupRules};
 use crate::simulator::{Chance, is_audited};
 use crate::toy::{MODEL, Toy};
 use audit::Audit;
@@ -102,8 +102,6 @@ enum Event {
     /// A deposed leader exits.
     DeposedLeaderExit(u64),
     StartLeader,
-    /// A leader has loaded the registration, and learns that the model has layer groups.
-    MarkGrouped(u64),
 }
 
 /// One simulated run: a single job, from submission until the client has its outcome.
@@ -124,7 +122,6 @@ struct Simulation {
     has_referee: bool,
     spec: BlobRef,
     segments: u32,
-    format: Format,
     /// Whether the machines generated the job's text, and keep its hidden states.
     has_stages: bool,
     coverage: Coverage,
@@ -140,10 +137,6 @@ struct Simulation {
 impl Simulation {
     fn new(seed: u64, spec: &[u8], segments: u32, bug: Bug, traced: bool) -> Self {
         let mut random = SplitMix64::new(seed);
-        let format = TOY
-            .group_job(spec)
-            .map_or(Format::Segments, |_| Format::Groups);
-        let is_grouped = format == Format::Groups;
         // Every fourth cluster is large and its machines stall often, so that stragglers get second
         // leases.
         let is_large = is_large_cluster(seed);
@@ -152,13 +145,10 @@ impl Simulation {
         } else {
             1 + random.below(3)
         };
-        let liar_count =
-            u64::from(honest_count > 1 && random.percent(if is_grouped { 50 } else { 25 }));
+        let liar_count = u64::from(honest_count > 1 && random.percent(50));
         let machines = (1..=honest_count + liar_count).map(|n| {
             let is_liar = n > honest_count;
-            let cheater = is_liar
-                .then(|| Cheater::choose(format, &mut random))
-                .flatten();
+            let cheater = is_liar.then(|| Cheater::choose(&mut random)).flatten();
             let lie_percent = match cheater {
                 _ if !is_liar => 0,
                 // A cheat shows only in the assembled proof, so its node must rarely be caught before.
@@ -182,8 +172,7 @@ impl Simulation {
             has_referee: random.percent(30),
             spec: blob,
             segments,
-            format,
-            has_stages: is_grouped && random.percent(50),
+            has_stages: random.percent(50),
             coverage: Coverage::default(),
             faults_left: if is_large {
                 2 + random.below(6)
@@ -256,17 +245,13 @@ impl Simulation {
                 self.apply_input(term, Input::Tick)
             }
             Event::Local(term, input) => {
-                if matches!(input, Input::JobSubmitted { .. }) {
-                    self.mark_grouped(term);
-                    if self.has_stages && self.ledger.open_jobs().next().is_none() {
-                        self.offer_states(term);
-                    }
+                if matches!(input, Input::JobSubmitted { .. })
+                    && self.has_stages
+                    && self.ledger.open_jobs().next().is_none()
+                {
+                    self.offer_states(term);
                 }
                 self.apply_input(term, input)
-            }
-            Event::MarkGrouped(term) => {
-                self.mark_grouped(term);
-                Ok(())
             }
             Event::Commit(term, number) => self.commit_proposal(term, number),
             Event::FromNode(term, machine_id, message) => {
@@ -321,14 +306,6 @@ impl Simulation {
                     Ok(())
                 }
             }
-        }
-    }
-
-    fn mark_grouped(&mut self, term: u64) {
-        if let Some(leader) = self.leaders.get_mut(&term)
-            && self.format == Format::Groups
-        {
-            leader.rules.mark(&mut leader.state);
         }
     }
 
@@ -433,11 +410,9 @@ impl Simulation {
         self.schedule(0, Event::Tick(term));
         // The client resubmits to the new leader.
         let mut delay = 2 + self.random.below(300);
-        if self.format == Format::Groups && self.ledger.open_jobs().next().is_some() {
-            // Until the model is marked, a restored job runs under the rules of segments.
-            let loading_ms = self.random.below(1000);
-            self.schedule(loading_ms, Event::MarkGrouped(term));
-            delay += loading_ms;
+        if self.ledger.open_jobs().next().is_some() {
+            // A restored job goes on while its client looks for the leader.
+            delay += self.random.below(1000);
         }
         let job = JOB;
         let model = MODEL;

@@ -21,7 +21,7 @@ impl Simulation {
         if stages.is_empty() {
             return;
         }
-        let job = TOY.group_job(&self.blobs[&self.spec]).expect("groups");
+        let job = TOY.group_job(&self.blobs[&self.spec]);
         let mut state = Vec::new();
         let mut offered = Vec::new();
         for group in 0..self.segments {

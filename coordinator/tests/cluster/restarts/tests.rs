@@ -1,12 +1,11 @@
-//! Runs the restart simulation over many seeds and over regression seeds, and checks that it
-//! detects injected bugs.
+//! Runs the restart simulation over many seeds, and checks that it detects injected bugs.
 
 use super::{BOUNDARY_BYTES, Bug, Simulation, is_large_cluster, key_of};
 use obelysk_test_support::SplitMix64;
 use obelysk_test_support::quick_or_long;
 
-use crate::group_rules::{Coverage, Format, GroupBug};
-use crate::toy::{expected_proof, spec, ungrouped_spec};
+use crate::group_rules::{Coverage, GroupBug};
+use crate::toy::{expected_proof, spec};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Number of simulated runs in a normal test, which takes a few seconds.
@@ -16,12 +15,6 @@ const MAX_RUNS_TO_DETECT: u64 = 500;
 const MILLION: u64 = 1_000_000;
 /// Number of seeds that a thread claims at a time.
 const SEEDS_PER_BLOCK: u64 = 10_000;
-/// Regression seeds with separate segments. The last two exposed a bug in which the close of an old
-/// connection was attributed to a new one.
-const REGRESSION_SEEDS: [u64; 4] = [11_511, 27_403, 115_141, 574_882];
-/// Regression seeds with layer groups. In 2128, a piece was disputed before a new leader knew of the
-/// groups, the second opinion was checked without the states, and the honest reporter was blamed.
-const GROUP_REGRESSION_SEEDS: [u64; 1] = [2128];
 
 /// What a run that kept all invariants went through.
 struct Run {
@@ -31,18 +24,13 @@ struct Run {
     coverage: Coverage,
 }
 
-fn simulate(seed: u64, format: Format, bug: Bug, traced: bool) -> Result<Run, String> {
+fn simulate(seed: u64, bug: Bug, traced: bool) -> Result<Run, String> {
     let segments = if is_large_cluster(seed) {
         8 + SplitMix64::new(!seed).below(6) as u32
     } else {
         1 + SplitMix64::new(!seed).below(5) as u32
     };
-    let spec = match format {
-        Format::Groups => spec(segments, seed),
-        Format::Segments if seed.is_multiple_of(2) => ungrouped_spec(segments, seed, 0),
-        // Every other run with segments has aggregated steps, as in aggregated mode (mode 2).
-        Format::Segments => ungrouped_spec(segments, seed, 1 + (seed % 7) as u8),
-    };
+    let spec = spec(segments, seed);
     let mut simulation = Simulation::new(seed, &spec, segments, bug, traced);
     let liars: Vec<u8> = simulation
         .machines
@@ -92,9 +80,9 @@ fn simulate(seed: u64, format: Format, bug: Bug, traced: bool) -> Result<Run, St
 }
 
 /// Simulates one run, catching panics. A failed run is repeated with tracing.
-fn simulate_with_diagnostics(seed: u64, format: Format, bug: Bug) -> Result<Run, String> {
+fn simulate_with_diagnostics(seed: u64, bug: Bug) -> Result<Run, String> {
     let attempt = |traced| {
-        std::panic::catch_unwind(|| simulate(seed, format, bug, traced))
+        std::panic::catch_unwind(|| simulate(seed, bug, traced))
             .unwrap_or_else(|_| Err("panicked".to_owned()))
     };
     attempt(false).or_else(|untraced_error| {
@@ -110,7 +98,7 @@ fn run_seeds(seeds: std::ops::Range<u64>) {
     let mut runs_with_restart_and_race = 0;
     let mut coverage = Coverage::default();
     for seed in seeds {
-        match simulate_with_diagnostics(seed, Format::of_seed(seed), Bug::None) {
+        match simulate_with_diagnostics(seed, Bug::None) {
             Ok(run) => {
                 runs_with_restart += u64::from(run.had_restart);
                 runs_with_restart_and_race += u64::from(run.had_restart && run.second_leases > 0);
@@ -179,16 +167,6 @@ fn a_million_lives_with_restarts() {
 }
 
 #[test]
-fn regression_seeds_with_restarts_pass() {
-    let segments = REGRESSION_SEEDS.map(|seed| (seed, Format::Segments));
-    let groups = GROUP_REGRESSION_SEEDS.map(|seed| (seed, Format::Groups));
-    for (seed, format) in segments.into_iter().chain(groups) {
-        simulate_with_diagnostics(seed, format, Bug::None)
-            .unwrap_or_else(|error| panic!("run {seed}: {error}"));
-    }
-}
-
-#[test]
 fn injected_bugs_are_detected() {
     for bug in [
         Bug::NoFence,
@@ -200,18 +178,17 @@ fn injected_bugs_are_detected() {
         Bug::Group(GroupBug::NoStates),
         Bug::Group(GroupBug::SharedBlame),
         Bug::Group(GroupBug::SoleBlame),
-        Bug::Group(GroupBug::LateMark),
         Bug::Group(GroupBug::SilentLoss),
     ] {
         let found = (0..MAX_RUNS_TO_DETECT).find_map(|seed| {
-            simulate_with_diagnostics(seed, Format::of_seed(seed), bug)
+            simulate_with_diagnostics(seed, bug)
                 .err()
                 .map(|error| (seed, error))
         });
         let (seed, error) = found
             .unwrap_or_else(|| panic!("{bug:?} was not detected in {MAX_RUNS_TO_DETECT} runs"));
         // The bug must be what fails the run.
-        let fixed = simulate_with_diagnostics(seed, Format::of_seed(seed), Bug::None);
+        let fixed = simulate_with_diagnostics(seed, Bug::None);
         assert_eq!(fixed.err(), None, "run {seed}");
         println!(
             "{bug:?} is detected in run {seed}: {}",

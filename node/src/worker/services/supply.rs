@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use obelysk_net::service::ServiceError;
 use obelysk_net::service::supply::{self, NodeReport, Obstacle, Request};
 use quinn::Connection;
 use tokio::sync::Notify;
@@ -35,7 +34,6 @@ pub(super) fn report_obstacles(
     };
     async move {
         let mut sent = None;
-        let mut is_supported = true;
         loop {
             if let Some(model_cache) = &model_cache {
                 if model_cache.recheck_space() || model_cache.has_unadopted_models() {
@@ -47,10 +45,9 @@ pub(super) fn report_obstacles(
                 let devices = tokio::task::spawn_blocking(move || stages.device_report());
                 report.devices = devices.await.unwrap_or_default();
             }
-            if is_supported && sent.as_ref() != Some(&report) {
+            if sent.as_ref() != Some(&report) {
                 match supply::report(&connection, &Request::Report(report.clone())).await {
                     Ok(()) => sent = Some(report.clone()),
-                    Err(ServiceError::Unsupported(_)) => is_supported = false,
                     Err(error) => tracing::debug!(%error, "the obstacles were not reported"),
                 }
             }

@@ -50,7 +50,6 @@ impl Statement {
     ///
     /// # Soundness
     /// The caller must have compared the statement's model id with its own.
-    #[doc(hidden)]
     pub fn trusted_key(
         &self,
         key: Option<VerificationKey>,
@@ -73,7 +72,6 @@ impl Statement {
 
 impl KeyList {
     /// Returns the classes of a model's list that covers `max_tokens`, or else all that the model has.
-    #[doc(hidden)]
     #[must_use]
     pub fn classes(model: &Registered, max_tokens: u32) -> Vec<Class> {
         let mut classes = Class::all(&model.descriptor);
@@ -87,7 +85,6 @@ impl KeyList {
     ///
     /// # Errors
     /// [`GateError`] if the model's answers cannot be padded and compressed, or from `root`.
-    #[doc(hidden)]
     pub fn derive(
         model: &Registered,
         max_tokens: u32,
@@ -114,7 +111,6 @@ impl KeyList {
     }
 
     /// Returns the first classes of this list of the model, if they cover `max_tokens`.
-    #[doc(hidden)]
     #[must_use]
     pub fn shortened(self, model: &Registered, max_tokens: u32) -> Option<Self> {
         let count = Self::classes(model, max_tokens).len();

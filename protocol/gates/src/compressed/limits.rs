@@ -5,9 +5,9 @@ use crate::GateError;
 use crate::trace::RecordedVerifier;
 use obelysk_protocol::circuit::padded::{CHOICES_FORMAT, Class, Padded, announced_class, unpadded};
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence, lists};
+use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::{Registration, VerifyError};
 
 /// The most tokens of a compressed proof, without the last one of each answer. The limit also bounds the
 /// work that a prover can cause a verifier who derives its key.
@@ -45,23 +45,18 @@ pub(super) fn section_cells(input: &PublicInput) -> Option<u64> {
 }
 
 /// Refuses a padded statement in a larger class than its own, whose key no verifier would expect.
-pub(super) fn check_class(
-    model: &Registration<'_>,
-    input: &PublicInput,
-) -> Result<(), VerifyError> {
+pub(super) fn check_class(model: &Registered, input: &PublicInput) -> Result<(), VerifyError> {
     match Padded::read(input)? {
-        Some(padded) if Class::of(model.descriptor(), &padded.sequence())? != padded.class() => {
-            Err(VerifyError::Input(
-                "the proof is padded to a larger class than its own".to_owned(),
-            ))
-        }
+        Some(padded) if Class::of(&model.descriptor, &padded.sequence())? != padded.class() => Err(
+            VerifyError::Input("the proof is padded to a larger class than its own".to_owned()),
+        ),
         _ => Ok(()),
     }
 }
 
 /// Returns the verifier for all statements with the lengths of `input`, if they are within the limits.
 pub(super) fn checked_verifier<'a>(
-    model: &'a Registration<'a>,
+    model: &'a Registered,
     input: &PublicInput,
     mode: u8,
 ) -> Result<RecordedVerifier<'a>, GateError> {
@@ -71,7 +66,7 @@ pub(super) fn checked_verifier<'a>(
     if input.tokens() > MAX_TOKENS {
         return Err(TOO_LONG);
     }
-    let max_sampled = MAX_SAMPLED_LOGITS / u64::from(model.descriptor().vocab());
+    let max_sampled = MAX_SAMPLED_LOGITS / u64::from(model.descriptor.vocab());
     match sampled_tokens(input) {
         sampled if sampled > max_sampled => Err(refusal(format!(
             "such a proof cannot be compressed: it has {sampled} sampled tokens, but this model's vocabulary allows {max_sampled}: prove a shorter or a greedy answer"
@@ -88,7 +83,6 @@ impl Statement {
     /// [`GateError::Unsupported`] if such proofs cannot be compressed, and [`GateError::Circuit`] for
     /// lengths that the model does not accept.
     pub fn blank(model: &Registered, input: &PublicInput, mode: u8) -> Result<Self, GateError> {
-        let model = Registration::from(model);
         let verifier = checked_verifier(&model, input, mode)?;
         let mut header = verifier.blank_header();
         if Padded::read(input).map_err(VerifyError::from)?.is_some() {
@@ -105,7 +99,6 @@ impl Statement {
     ///
     /// # Errors
     /// As [`Self::blank`].
-    #[doc(hidden)]
     pub fn of_class(model: &Registered, class: Class, mode: u8) -> Result<Self, GateError> {
         if !model.descriptor.generates() {
             return Err(refusal(
@@ -119,7 +112,6 @@ impl Statement {
     ///
     /// # Errors
     /// [`GateError::Circuit`] if this release does not have the derivation, or a padded statement is invalid.
-    #[doc(hidden)]
     pub fn original_input(&self, model: &Registered) -> Result<PublicInput, GateError> {
         check_not_withdrawn(self.derivation, WITHDRAWN_DERIVATIONS)?;
         let input = self.header.input();
@@ -144,7 +136,6 @@ impl Statement {
     ///
     /// # Errors
     /// As [`Self::original_input`] and [`Self::blank`].
-    #[doc(hidden)]
     pub fn check(&self, model: &Registered) -> Result<(), GateError> {
         Self::blank(model, &self.original_input(model)?, self.header.mode).map(drop)
     }

@@ -8,7 +8,7 @@ use crate::trace::record_wrap;
 use crate::{Recording, Tape};
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::field::M31;
-use obelysk_protocol::verifier::Registration;
+use obelysk_protocol::verifier::registered::Registered;
 use obelysk_test_support::{SplitMix64, quick_or_long};
 use std::collections::BTreeSet;
 
@@ -228,14 +228,14 @@ fn a_false_proof_has_no_tree() {
     let model = Stored::classifier().model;
     let mut proof = golden("classifier-1/proof.obk");
     *proof.last_mut().unwrap() ^= 1;
-    let refusal = Tree::of_proof(&Registration::from(&model), &proof).unwrap_err();
+    let refusal = Tree::of_proof(&model, &proof).unwrap_err();
     assert!(matches!(refusal, GateError::Circuit(_)));
 }
 
 #[test]
 fn a_node_plans_the_tree_of_a_sampled_proof_from_its_divisions() {
     let model = Registered::read(&golden("reference-1/short-batch/registered.obr")).unwrap();
-    let model = Registration::from(&model);
+    let model = &model;
     let proof = golden("reference-1/short-batch/sampled.obk");
     let (tree, _) = Tree::of_proof(&model, &proof).unwrap();
     let on_node = |divisions: &[u8]| Tree::of_header(&model, tree.header().clone(), divisions);
@@ -248,7 +248,7 @@ fn a_node_plans_the_tree_of_a_sampled_proof_from_its_divisions() {
 fn the_sections_of_a_group_stay_near_their_size_and_have_fixed_gates() {
     const MAX_CELLS: u64 = 1 << 24;
     let model = Registered::read(&golden("reference-1/short-batch/registered.obr")).unwrap();
-    let model = Registration::from(&model);
+    let model = &model;
     let proof = golden("reference-1/short-batch/sampled.obk");
     let (tree, groups) = Tree::of_proof(&model, &proof).unwrap();
     let head = groups.len() - 1;

@@ -12,11 +12,12 @@ use crate::trace::{Part, RecordedVerifier, record_join_of_sections, record_shrin
 use crate::{GateError, Key, Recording, Tape, Word};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Blake2s, Digest, Seed};
+use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::read_pieces;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
+use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::seed::open_statement;
-use obelysk_protocol::verifier::{Registration, VerifyError};
 use std::fmt;
 use std::ops::Range;
 
@@ -103,7 +104,7 @@ impl<'a> Tree<'a> {
     /// # Errors
     /// As [`Statement::blank`] and [`Self::record`].
     pub fn of_lengths(
-        model: &'a Registration<'a>,
+        model: &'a Registered,
         input: &PublicInput,
         mode: u8,
     ) -> Result<Self, GateError> {
@@ -118,9 +119,8 @@ impl<'a> Tree<'a> {
     ///
     /// # Errors
     /// As [`Self::of_lengths`].
-    #[doc(hidden)]
     pub fn with_leaves(
-        model: &'a Registration<'a>,
+        model: &'a Registered,
         input: &PublicInput,
         mode: u8,
         sibling: Option<&Self>,
@@ -140,11 +140,7 @@ impl<'a> Tree<'a> {
         Ok((tree, count))
     }
 
-    fn blank(
-        model: &'a Registration<'a>,
-        input: &PublicInput,
-        mode: u8,
-    ) -> Result<Self, GateError> {
+    fn blank(model: &'a Registered, input: &PublicInput, mode: u8) -> Result<Self, GateError> {
         let verifier = checked_verifier(model, input, mode)?;
         Ok(Self {
             header: verifier.blank_header(),
@@ -159,9 +155,8 @@ impl<'a> Tree<'a> {
     ///
     /// # Errors
     /// As [`Statement::blank`].
-    #[doc(hidden)]
     pub fn name_of(
-        model: &'a Registration<'a>,
+        model: &'a Registered,
         input: &PublicInput,
         mode: u8,
     ) -> Result<Vec<u32>, GateError> {
@@ -170,7 +165,6 @@ impl<'a> Tree<'a> {
 
     /// Returns words that identify this tree's keys.
     #[must_use]
-    #[doc(hidden)]
     pub fn name(&self) -> Vec<u32> {
         let mut words = Statement::of(&self.verifier.blank_header()).claim_prefix();
         // The lengths of a class's blank statement give only its checked rows.
@@ -183,7 +177,7 @@ impl<'a> Tree<'a> {
     /// # Errors
     /// As [`Self::of_lengths`], or if the proof is invalid.
     pub fn of_proof(
-        model: &'a Registration<'a>,
+        model: &'a Registered,
         proof: &[u8],
     ) -> Result<(Self, Vec<Vec<u8>>), GateError> {
         let header = Header::read(&mut Reader::new(proof)).map_err(super::malformed)?;
@@ -203,7 +197,7 @@ impl<'a> Tree<'a> {
     /// # Errors
     /// As [`Statement::blank`], or if the header or the divisions are malformed.
     pub fn of_header(
-        model: &'a Registration<'a>,
+        model: &'a Registered,
         header: Header,
         divisions: &[u8],
     ) -> Result<Self, GateError> {
@@ -215,7 +209,7 @@ impl<'a> Tree<'a> {
         Ok(tree.planned())
     }
 
-    fn unplanned(model: &'a Registration<'a>, header: Header) -> Result<Self, GateError> {
+    fn unplanned(model: &'a Registered, header: Header) -> Result<Self, GateError> {
         let verifier = checked_verifier(model, &header.input(), header.mode)?;
         check_class(model, &header.input())?;
         let (_, _, seed) = open_statement::<Blake2s>(model, &header)?;

@@ -21,9 +21,10 @@ use obelysk_protocol::verifier::boundary::boundary_count;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::groups::{Group, GroupInstance, ProofLayout};
 use obelysk_protocol::verifier::proof::Header;
+use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::seed::{Commitments, output_words};
 use obelysk_protocol::verifier::statement_data::StatementData;
-use obelysk_protocol::verifier::{Registration, VerifyError, soundness};
+use obelysk_protocol::verifier::{VerifyError, soundness};
 use std::ops::Range;
 
 /// The evidence that a step verifies for some of its groups. The bytes are `None` while a key is derived.
@@ -57,7 +58,7 @@ pub struct Step {
 /// temperature of each sampled answer. For padded statements, a class takes the place of the lengths.
 #[derive(Debug)]
 pub struct RecordedVerifier<'a> {
-    model: &'a Registration<'a>,
+    model: &'a Registered,
     /// A statement with these lengths, whose ids and output are 0, or the blank one of the class.
     blank: LazyStatement,
     layout: ProofLayout,
@@ -69,18 +70,14 @@ impl<'a> RecordedVerifier<'a> {
     /// # Errors
     /// [`GateError::Unsupported`] for a model or a kind of statement that has no gates, and
     /// [`GateError::Circuit`] for lengths that the model does not accept.
-    pub fn new(
-        model: &'a Registration<'a>,
-        input: &PublicInput,
-        mode: u8,
-    ) -> Result<Self, GateError> {
-        let descriptor = model.descriptor();
+    pub fn new(model: &'a Registered, input: &PublicInput, mode: u8) -> Result<Self, GateError> {
+        let descriptor = &model.descriptor;
         let class = announced_class(input);
         let refusal = if !model.has_default_commitments() {
             Some(
                 "it needs a model with layer groups, public weights and Blake2s, as the default registration has",
             )
-        } else if model.params().is_stretched {
+        } else if model.security.is_stretched {
             Some("the result would have about 101 bits, fewer than this model is registered for")
         } else if descriptor.vocab() < 2 {
             Some("the model has only one token")
@@ -110,7 +107,7 @@ impl<'a> RecordedVerifier<'a> {
         };
         Ok(Self {
             model,
-            blank: LazyStatement::checked::<Blake2s>(model, blank, mode)?,
+            blank: LazyStatement::new::<Blake2s>(model, blank, mode)?,
             layout: model.layout(input.tokens()),
         })
     }
@@ -182,7 +179,7 @@ impl<'a> RecordedVerifier<'a> {
     ) -> Result<(Tape, [Word; 8], f64), GateError> {
         self.check_lengths(header)?;
         // The wires would hold only the low bits of an id or an output that is too large.
-        LazyStatement::checked::<Blake2s>(self.model, header.input(), header.mode)?;
+        LazyStatement::new::<Blake2s>(self.model, header.input(), header.mode)?;
         let counts = parts.iter().map(Part::group_count);
         let groups = first..counts.clone().fold(first, usize::saturating_add);
         if counts.min().unwrap_or(0) == 0 || groups.end > self.group_count() {
@@ -270,7 +267,7 @@ impl<'a> RecordedVerifier<'a> {
         seed: &Seed,
         groups: &Range<usize>,
     ) -> Result<SharedWires<'s, 't>, GateError> {
-        let statement = StatementWires::new(tracer, self.model.descriptor(), &header.input());
+        let statement = StatementWires::new(tracer, &self.model.descriptor, &header.input());
         let own_roots = header.roots[groups.clone()].iter();
         let roots: Vec<_> = own_roots.map(|root| tracer.hint_digest(root)).collect();
         let seed = if groups.len() == self.group_count() {
@@ -297,7 +294,10 @@ impl<'a> RecordedVerifier<'a> {
 
     /// Makes hints of the boundary's values before a span. The model's two ends have none.
     fn boundary<M: Machine>(&self, machine: M, header: &Header, span: usize) -> Vec<M::Element> {
-        let limbs = (self.model.descriptor()).boundary_columns(self.blank.input.tokens());
+        let limbs = self
+            .model
+            .descriptor
+            .boundary_columns(self.blank.input.tokens());
         let values = SegmentBoundaries::select(&header.boundaries, limbs, span).incoming;
         values.iter().map(|&value| machine.hint(value)).collect()
     }
@@ -349,7 +349,7 @@ impl<'a> RecordedVerifier<'a> {
             statement.input = input;
             Ok(statement.verified_circuit(self.model, span)?)
         };
-        let descriptor = self.model.descriptor();
+        let descriptor = &self.model.descriptor;
         let prober = Prober {
             build: &|ids| {
                 build(PublicInput {

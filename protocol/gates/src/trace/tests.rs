@@ -12,7 +12,6 @@ use obelysk_protocol::circuit::{PublicInput, Sampling};
 use obelysk_protocol::field::mle::mle_eval_ints;
 use obelysk_protocol::field::{QM31, eq_at_index, lt_mle};
 use obelysk_protocol::transcript::{Blake2s, Machine, Seed};
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
@@ -48,7 +47,7 @@ fn stored(name: &str) -> Stored {
 impl Stored {
     /// Records all groups in one step: with the proof, or as for a key.
     fn record(&self, has_proof: bool) -> Result<Recording, GateError> {
-        let model = Registration::from(&self.registered);
+        let model = &self.registered;
         let verifier = RecordedVerifier::new(&model, &self.header.input(), self.header.mode)?;
         let blank = verifier.blank_header();
         let header = if has_proof { &self.header } else { &blank };
@@ -87,11 +86,11 @@ fn a_valid_proof_satisfies_the_gates_that_its_lengths_give() {
 fn the_noise_of_a_sampled_batch_follows_from_the_prompts_on_wires() {
     check_accepted(SAMPLED);
     let honest = stored(SAMPLED);
-    let model = Registration::from(&honest.registered);
+    let model = &honest.registered;
     let input = honest.header.input();
     let verifier = RecordedVerifier::new(&model, &input, honest.header.mode).unwrap();
     let head = honest.registered.segments(&input).count() - 1;
-    let statement = LazyStatement::checked::<Blake2s>(&model, input.clone(), honest.header.mode);
+    let statement = LazyStatement::new::<Blake2s>(&model, input.clone(), honest.header.mode);
     let circuit = statement.unwrap().segment_circuit(&model, head).unwrap();
     let point: Vec<_> = (0..32)
         .map(|k| QM31::from_u32_unchecked(k, 3, k * k, 7))
@@ -102,7 +101,7 @@ fn the_noise_of_a_sampled_batch_follows_from_the_prompts_on_wires() {
         changed_position.inspect(|&position| ids.ids[position] ^= 1);
         let recording = Tracer::record(Tape::default(), |tracer| {
             let span = SpanWires {
-                wires: &StatementWires::new(tracer, model.descriptor(), &ids),
+                wires: &StatementWires::new(tracer, &model.descriptor, &ids),
                 token_use: verifier.token_use(&(head..head + 1))?,
                 head: None,
             };
@@ -219,11 +218,11 @@ fn only_ids_of_the_vocabulary_and_small_outputs_are_statements() {
 /// Requires that the wires give each entry and threshold the value that it has in the circuit of `input`.
 /// Returns how many of each were on wires.
 fn compare_with_circuit(stored: &Stored, input: PublicInput, segment: usize) -> [usize; 2] {
-    let model = Registration::from(&stored.registered);
+    let model = &stored.registered;
     let mode = stored.header.mode;
     let verifier = RecordedVerifier::new(&model, &input, mode).unwrap();
     let circuit_of = |input: &PublicInput| {
-        let statement = LazyStatement::checked::<Blake2s>(&model, input.clone(), mode).unwrap();
+        let statement = LazyStatement::new::<Blake2s>(&model, input.clone(), mode).unwrap();
         statement.segment_circuit(&model, segment).unwrap()
     };
     let circuit = circuit_of(&input);
@@ -235,7 +234,7 @@ fn compare_with_circuit(stored: &Stored, input: PublicInput, segment: usize) -> 
     let recording = Tracer::record(Tape::default(), |tracer| {
         let span = SpanWires {
             head: None,
-            wires: &StatementWires::new(tracer, model.descriptor(), &input),
+            wires: &StatementWires::new(tracer, &model.descriptor, &input),
             token_use: verifier.token_use(&(segment..segment + 1))?,
         };
         let hints: Vec<_> = point.iter().map(|&value| tracer.hint(value)).collect();

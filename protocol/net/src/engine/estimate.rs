@@ -20,7 +20,7 @@ pub struct ItemEstimates {
 }
 
 impl ItemEstimates {
-    /// Returns the estimate for one kind of item, unless that belongs to an earlier format.
+    /// Returns the estimate for one kind of item, if groups have that kind.
     #[must_use]
     pub const fn of(self, kind: WorkKind) -> Option<u64> {
         match GroupWork::from_kind(kind) {

@@ -163,7 +163,6 @@ impl Credential {
 
     /// Reads a file again that has had a credential of the cluster with this pin. Returns `None` if it
     /// has none now.
-    #[doc(hidden)]
     #[must_use]
     pub fn reread(file: &Path, pin: Fingerprint) -> Option<Self> {
         let text = read_private_text(file, MAX_CREDENTIAL_BYTES).ok()??;

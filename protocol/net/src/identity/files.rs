@@ -54,7 +54,6 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), IdentityError> {
 
 /// Returns whether new files in a folder are open to other users whatever mode they are given, as on
 /// some network volumes.
-#[doc(hidden)]
 #[must_use]
 pub fn ignores_modes(folder: &Path) -> bool {
     let path = folder.join(format!(".mode-{}", std::process::id()));

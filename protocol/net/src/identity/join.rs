@@ -84,7 +84,6 @@ pub async fn confirm(
 
 /// A connection on which a token or a membership has been checked, and which may be used to measure
 /// the link.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct PassedCheck {
     endpoint: Endpoint,

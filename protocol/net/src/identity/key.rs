@@ -33,7 +33,6 @@ impl NodeKey {
 
     /// Makes the key's signing requests show this secret, so that all nodes of a machine take one use
     /// of a token.
-    #[doc(hidden)]
     #[must_use]
     pub fn of_machine(self, machine: Option<MachineSecret>) -> Self {
         Self { machine, ..self }
@@ -56,7 +55,6 @@ impl NodeKey {
     ///
     /// # Errors
     /// [`IdentityError::Key`] for one in 2^32 names, whose hash is no scalar of the curve.
-    #[doc(hidden)]
     pub fn from_token(token: &Token, name: &str) -> Result<Self, IdentityError> {
         let scalar = token.derive_secret("obelysk 2027-01 node key from token", name.as_bytes());
         let point = public_point(&scalar)?;

@@ -23,14 +23,12 @@ pub use files::{
     FolderLock, ignores_modes, private_folder, read_private, read_private_text, write_private,
 };
 pub use id::{ClusterId, Id, NodeKeyId, TokenId};
-#[doc(hidden)]
 pub use join::PassedCheck;
 pub use join::{
     check_token, confirm, coordinators, enrol, merge_addresses, new_admin, new_client, probe,
     renew, send_request, send_request_within,
 };
 pub use key::NodeKey;
-#[doc(hidden)]
 pub use machine::MachineSecret;
 pub use statement::JoinStatement;
 pub use store::{Identity, IdentityStore};
@@ -39,7 +37,6 @@ pub use token::{MAX_TOKEN_BYTES, Token, TokenError, TokenSeed};
 
 /// The words by which a node recognises, in a refusal, that the cluster has no record of it. They
 /// follow `node ID`, and are the same in every release.
-#[doc(hidden)]
 pub const NOT_A_MEMBER: &str = "is not a member of this cluster";
 
 #[cfg(test)]

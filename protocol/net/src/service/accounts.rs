@@ -12,9 +12,6 @@ use crate::leader::MAX_FAILOVER_RETRIES;
 
 /// The service's name.
 pub const SERVICE: &str = "accounts/1";
-/// The name of the same service for [`Request::ModelUsage`], so that an earlier coordinator refuses it by name.
-#[doc(hidden)]
-pub const MODEL_USAGE_SERVICE: &str = "accounts/2";
 /// Largest weight of a credential.
 pub const MAX_WEIGHT: u32 = 1000;
 /// Largest number of jobs in progress that one credential can be allowed.
@@ -109,7 +106,6 @@ impl Usage {
     }
 
     /// Removes a part of this usage.
-    #[doc(hidden)]
     pub const fn subtract(&mut self, part: &Self) {
         self.proved_jobs = self.proved_jobs.saturating_sub(part.proved_jobs);
         self.failed_jobs = self.failed_jobs.saturating_sub(part.failed_jobs);
@@ -168,7 +164,6 @@ pub enum Request {
     /// Requests the usage from the first day to the last, both as `2027-01-31`.
     Usage(String, String),
     /// Like [`Self::Usage`], with an entry for each model.
-    #[doc(hidden)]
     ModelUsage(String, String),
 }
 
@@ -191,11 +186,7 @@ pub enum Response {
 }
 
 async fn exchange(dialer: &mut Dialer, request: &Request) -> Result<Response, ServiceError> {
-    let service = match request {
-        Request::ModelUsage(..) => MODEL_USAGE_SERVICE,
-        _ => SERVICE,
-    };
-    let mut stream = dialer.open(service).await?;
+    let mut stream = dialer.open(SERVICE).await?;
     send(&mut stream.send, request, &[]).await?;
     let frame = receive::<()>(&mut stream.recv, MAX_RESPONSE_BYTES).await?;
     stream.close().await;
@@ -260,7 +251,6 @@ pub async fn usage(
 ///
 /// # Errors
 /// As [`limits`].
-#[doc(hidden)]
 pub async fn report(
     dialer: &mut Dialer,
     request: &Request,

@@ -71,7 +71,6 @@ impl Dialer {
 
     /// Makes each connection use the credential that is in this file by then, which may have been
     /// renewed or replaced. While the file is unusable, the earlier identity remains.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_credential_file(self, credential_file: Option<PathBuf>) -> Self {
         Self {

@@ -22,18 +22,9 @@ use crate::identity::Id;
 
 pub use super::masks::NextMask;
 
-/// The service's name.
+/// The service's name. For a prompt whose tokens are chosen from masks, the client sends a frame with
+/// the mask before each token.
 pub const SERVICE: &str = "generate/1";
-/// The name of the service for one prompt whose tokens are chosen from masks. Before each token, the
-/// client sends a frame whose payload is its mask.
-pub const MASKED_SERVICE: &str = "masked/1";
-/// Like [`MASKED_SERVICE`], but masks may be free. Earlier releases lack it.
-pub const FREE_MASKS_SERVICE: &str = "masked/2";
-/// The name of the service for a request of any kind in which a prompt has
-/// [`decoding_words`](Prompt::decoding_words). An earlier coordinator refuses it, instead of ignoring
-/// that key.
-#[doc(hidden)]
-pub const DECODING_SERVICE: &str = "decoding/1";
 /// Time to keep reconnecting after losing a coordinator that accepted the request. A restart takes
 /// seconds; a new machine takes minutes.
 pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -54,11 +45,9 @@ pub struct Prompt {
     /// Whether the completion has ended.
     pub finished: bool,
     /// Whether a token so far was [out of range](Update::Token::out_of_range). Only the client keeps it.
-    #[doc(hidden)]
     #[serde(skip)]
     pub is_out_of_range: bool,
     /// Whether a token so far followed a [wraparound](Update::Token::wrapped). Only the client keeps it.
-    #[doc(hidden)]
     #[serde(skip)]
     pub has_wrapped: bool,
     /// What to measure, if the completion is given instead of generated.
@@ -69,17 +58,15 @@ pub struct Prompt {
     pub is_masked: bool,
     /// The words of the whole [`Decoding`], if the other fields cannot express it. Its sampling equals
     /// [`Self::sampling`].
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub decoding_words: Option<Vec<u32>>,
     /// The masks of the next tokens: at a client that scores, all that remain, and at the coordinator
     /// those that have arrived. They travel in frames of their own.
-    #[doc(hidden)]
     #[serde(skip)]
     pub masks: VecDeque<TokenMask>,
     /// Lets the prompt start from the rows of other prompts with the same scope, and they from its
     /// rows, if they have the same credential. A scope is secret: a client with it could infer its
-    /// prompts from response times. Coordinators of earlier releases ignore it.
+    /// prompts from response times.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache_scope: Option<Id<32>>,
 }
@@ -106,7 +93,6 @@ impl Prompt {
 
     /// Creates a prompt whose tokens are chosen with any decoding. Its log-probabilities are
     /// [scored](Self::to_score) afterwards.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_decoding(ids: Vec<u32>, max_tokens: usize, decoding: &Decoding) -> Self {
         let decoding = decoding.clone().with_top_logprobs(None);
@@ -116,7 +102,7 @@ impl Prompt {
         }
     }
 
-    /// Creates a text to [score](super::score) with the options of earlier releases. `ids` has its
+    /// Creates a text to [score](super::score) without a decoding. `ids` has its
     /// prompt, followed by its completion.
     #[must_use]
     pub fn given(ids: &[u32], sequence: Sequence, scoring: Scoring) -> Self {
@@ -131,7 +117,6 @@ impl Prompt {
     /// Creates a text to [score](super::score), whose completion was chosen with this decoding from
     /// these masks, if there are any. `sequence` gives only the lengths. For `is_repeat`, see
     /// [`Scoring::is_repeat`].
-    #[doc(hidden)]
     #[must_use]
     pub fn to_score(
         ids: &[u32],
@@ -150,7 +135,7 @@ impl Prompt {
             // The coordinator waits for exactly one mask for each token.
             text.masks.resize(text.completion.len(), TokenMask::free());
         }
-        // Clusters of earlier releases keep scoring the texts that they can.
+        // Only these texts need more than `scoring` and `sampling` say.
         if text.is_masked
             || decoding.has_growing_lists()
             || text.decoding().as_ref() != Ok(decoding)
@@ -164,7 +149,6 @@ impl Prompt {
     ///
     /// # Errors
     /// [`DecodingError`] if a peer sent an invalid decoding.
-    #[doc(hidden)]
     pub fn decoding(&self) -> Result<Decoding, DecodingError> {
         let sampling = self.sampling.map(Sampling::from);
         let decoding = match (&self.decoding_words, self.scoring) {
@@ -178,14 +162,12 @@ impl Prompt {
     }
 
     /// Returns the masks of the next `count` tokens, as far as they are here.
-    #[doc(hidden)]
     #[must_use]
     pub fn next_masks(&self, count: usize) -> Vec<TokenMask> {
         self.masks.iter().take(count).cloned().collect()
     }
 
     /// Returns a copy for a record, in which the masks would take too much memory.
-    #[doc(hidden)]
     #[must_use]
     pub fn without_masks(&self) -> Self {
         Self {
@@ -235,15 +217,12 @@ pub struct Request {
     pub prompts: Vec<Prompt>,
     /// Tokens that end a completion.
     pub end_tokens: Vec<u32>,
-    /// The source of drafts, which coordinators of earlier releases ignore.
+    /// The source of drafts.
     #[serde(default, skip_serializing_if = "DraftSource::is_default")]
     pub draft: DraftSource,
     /// Identifies the request when it is sent again, so that no token is billed twice.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<Id<16>>,
-    /// Whether the client can read [`Update::OverQuota`], which earlier releases cannot.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub knows_quotas: bool,
 }
 
 impl Request {
@@ -256,7 +235,6 @@ impl Request {
             end_tokens,
             draft: DraftSource::Prompt,
             id: None,
-            knows_quotas: false,
         }
     }
 }
@@ -306,8 +284,7 @@ pub enum Update {
     Status(String),
     /// The request failed, with cause and remedy.
     Failed(String),
-    /// The request failed, but may succeed later. Only a request that scores gets this, because
-    /// earlier clients know only [`Self::Failed`].
+    /// The request failed, but may succeed later. Only a request that scores gets this.
     Unavailable(String),
     /// The request was refused, because its credential has used up a quota.
     OverQuota(String),
@@ -320,14 +297,14 @@ pub enum Update {
 ///
 /// # Errors
 /// [`ServiceError`] if the coordinator cannot be reached, refuses the request or sends an invalid
-/// update, or if it or the last stage is too old for a prompt's decoding. If the coordinator is lost
+/// update. If the coordinator is lost
 /// after accepting the request, reconnection is attempted for ten minutes.
 pub async fn generate(
     dialer: &mut Dialer,
     request: &mut Request,
     on_update: &mut (dyn FnMut(&Update) + Send),
 ) -> Result<(), ServiceError> {
-    run_request(dialer, SERVICE, request, None, on_update).await
+    run_request(dialer, request, None, on_update).await
 }
 
 /// Like [`generate`], for a request with one prompt, whose tokens are chosen from masks. The
@@ -345,38 +322,25 @@ pub async fn generate_masked(
         .prompts
         .iter_mut()
         .for_each(|prompt| prompt.is_masked = true);
-    match run_request(dialer, FREE_MASKS_SERVICE, request, Some(masks), on_update).await {
-        Err(ServiceError::Unsupported(service)) if service == FREE_MASKS_SERVICE => {
-            run_request(dialer, MASKED_SERVICE, request, Some(masks), on_update).await
-        }
-        outcome => outcome,
-    }
+    run_request(dialer, request, Some(masks), on_update).await
 }
 
-/// Sends the request until all its prompts are finished: to `service`, or to [`DECODING_SERVICE`] if a
-/// prompt needs that. `on_update` receives only updates that fit the request.
+/// Sends the request until all its prompts are finished.
+/// `on_update` receives only updates that fit the request.
 pub(super) async fn run_request(
     dialer: &mut Dialer,
-    service: &str,
+
     request: &mut Request,
     mut masks: Option<&mut MaskSource>,
     on_update: &mut (dyn FnMut(&Update) + Send),
 ) -> Result<(), ServiceError> {
-    let has_decoding = request.prompts.iter().any(|it| it.decoding_words.is_some());
-    let service = if has_decoding {
-        DECODING_SERVICE
-    } else {
-        service
-    };
     request.id = crate::submit::submission_key().ok().map(Id);
-    request.knows_quotas = true;
     let mut last_contact: Option<Instant> = None;
     while request.prompts.iter().any(|prompt| !prompt.finished) {
-        let outcome = match dialer.open(service).await {
+        let outcome = match dialer.open(SERVICE).await {
             Ok(mut stream) => {
                 let masks = masks.as_deref_mut();
-                let outcome =
-                    stream_completions(&mut stream, service, request, masks, on_update).await;
+                let outcome = stream_completions(&mut stream, request, masks, on_update).await;
                 stream.close().await;
                 // The coordinator was not lost, so the caller decides whether to try again.
                 if matches!(outcome, Err(ServiceError::Unavailable(_))) {
@@ -408,7 +372,7 @@ pub(super) async fn run_request(
 /// Sends the request on one stream, and applies updates until every completion has ended.
 async fn stream_completions(
     stream: &mut LeaderStream,
-    service: &str,
+
     request: &mut Request,
     mut masks: Option<&mut MaskSource>,
     on_update: &mut (dyn FnMut(&Update) + Send),
@@ -429,13 +393,10 @@ async fn stream_completions(
             && let Some(masks) = &mut masks
             && sent_mask.is_none()
         {
-            let Some(mut mask) = masks.after(&prompt.completion).await? else {
+            let Some(mask) = masks.after(&prompt.completion).await? else {
                 prompt.finished = true;
                 break;
             };
-            if service == MASKED_SERVICE {
-                mask = masks.spell_out(mask);
-            }
             // A coordinator that stopped reading has sent the reason, which is received below.
             let _ = send_mask(&mut stream.send, &mask).await;
             sent_mask = Some(mask);

@@ -1,7 +1,7 @@
 //! Encodes and decodes what a chunk asks of the model's head: tokens, or token lists.
 //!
-//! The coordinator uses the earliest [`ChunkKind`] that can express a request, so that nodes of
-//! earlier releases keep serving it. A node reads every kind as one [`HeadRequest`].
+//! The coordinator uses the smallest [`ChunkKind`] that can express a request.
+//! A node reads every kind as one [`HeadRequest`].
 
 use std::ops::Range;
 
@@ -40,7 +40,7 @@ impl EncodedRequest {
     /// rows is `fed`. A mask applies to a single token.
     #[must_use]
     pub fn tokens(text: &Prompt, fed: &[u32], count: usize, mask: Option<&TokenMask>) -> Self {
-        // A free position is an ordinary token to the stage, whatever its release.
+        // A free position is an ordinary token to the stage.
         let mask = mask.filter(|mask| !mask.is_free());
         if let Some(decoding) = &text.decoding_words {
             let masks = mask.map_or(&[][..], std::slice::from_ref);

@@ -13,12 +13,7 @@ use crate::identity::Id;
 
 /// The service's name.
 pub const SERVICE: &str = "jobs/1";
-/// The name of the same service for a request with a large specification. An earlier coordinator
-/// refuses it, instead of ending the stream without a reason.
-#[doc(hidden)]
-pub const LARGE_SPEC_SERVICE: &str = "jobs/2";
-/// Maximum size of a specification for a coordinator before release 0.2.2.
-#[doc(hidden)]
+/// Maximum size of a specification that is admitted without waiting for memory.
 pub const MAX_SMALL_SPEC_BYTES: u64 = 1 << 20;
 /// Maximum size of a fetched proof.
 const MAX_PROOF_BYTES: u64 = 16 << 30;
@@ -142,7 +137,6 @@ pub struct JobStatus {
 
 impl JobStatus {
     /// Returns the fields that wire version 1 has.
-    #[doc(hidden)]
     #[must_use]
     pub fn entry(&self) -> wire::JobEntry {
         let state = match self.state {
@@ -299,16 +293,11 @@ async fn call(
     request: &Request,
     payload: &[u8],
 ) -> Result<Vec<(Response, Vec<u8>)>, ServiceError> {
-    let service = if payload.len() as u64 > MAX_SMALL_SPEC_BYTES {
-        LARGE_SPEC_SERVICE
-    } else {
-        SERVICE
-    };
     let mut retries = 0..crate::leader::MAX_FAILOVER_RETRIES;
     loop {
         let mut frames = Vec::new();
         let mut collect = |response, payload| frames.push((response, payload));
-        match exchange(dialer.open(service).await?, request, payload, &mut collect).await {
+        match exchange(dialer.open(SERVICE).await?, request, payload, &mut collect).await {
             Err(error) if error.is_temporary() && retries.next().is_some() => {}
             outcome => return outcome.map(|()| frames),
         }
@@ -324,8 +313,7 @@ fn last_job(mut frames: Vec<(Response, Vec<u8>)>) -> Result<(JobStatus, Vec<u8>)
 }
 
 /// Returns the idempotency key of the caller's job with this specification, if that job is in
-/// progress or nobody has received its proof. Submitting with that key joins the job. A coordinator
-/// without this service has no such job.
+/// progress or nobody has received its proof. Submitting with that key joins the job.
 ///
 /// # Errors
 /// [`ServiceError`] if the coordinator cannot be reached, or refuses.
@@ -334,14 +322,11 @@ pub async fn find_unclaimed(
     model: [u8; 32],
     spec: &[u8],
 ) -> Result<Option<[u8; 16]>, ServiceError> {
-    match call(dialer, &Request::FindUnclaimed(Id(model)), spec).await {
-        Ok(frames) => Ok(frames.into_iter().find_map(|frame| match frame {
-            (Response::Key(key), _) => Some(key.0),
-            _ => None,
-        })),
-        Err(ServiceError::Unsupported(_)) => Ok(None),
-        Err(error) => Err(error),
-    }
+    let frames = call(dialer, &Request::FindUnclaimed(Id(model)), spec).await?;
+    Ok(frames.into_iter().find_map(|frame| match frame {
+        (Response::Key(key), _) => Some(key.0),
+        _ => None,
+    }))
 }
 
 /// Opens a job that continues without a connection, and returns once it is durable. `on_notice`

@@ -8,7 +8,6 @@ use super::{ServiceError, receive, send};
 
 /// Number of a scored text's masks that its client sends ahead of the lists that it has received. It
 /// bounds the coordinator's memory for them.
-#[doc(hidden)]
 pub const MASKS_AHEAD: usize = 32;
 
 /// Returns the mask of the token that follows a completion, or `None` to end the completion. It is
@@ -48,11 +47,6 @@ impl MaskSource {
             Some(mask) if !mask.fits(self.vocab) => Err(failed()),
             mask => Ok(mask),
         }
-    }
-
-    /// Returns a mask that allows the same tokens, for a coordinator that knows no free masks.
-    pub(super) fn spell_out(&self, mask: TokenMask) -> TokenMask {
-        mask.with_words(self.vocab)
     }
 }
 

@@ -11,7 +11,6 @@
 //! not a stable Rust API.
 
 pub mod accounts;
-#[doc(hidden)]
 pub mod backlog;
 pub mod catalog;
 pub mod devices;
@@ -19,22 +18,17 @@ mod dial;
 mod frame;
 pub mod generate;
 pub mod gpu;
-#[doc(hidden)]
 pub mod head;
 pub mod jobs;
-#[doc(hidden)]
 pub mod link;
 pub mod masks;
 pub mod placement;
 pub mod score;
 pub mod stages;
 pub mod supply;
-#[doc(hidden)]
 pub mod task_jobs;
 pub mod tasks;
-#[doc(hidden)]
 pub mod teams;
-#[doc(hidden)]
 pub mod weights;
 
 use std::time::Duration;

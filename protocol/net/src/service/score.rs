@@ -1,9 +1,8 @@
 //! The scoring service: the nodes run the model over given completions, and return the token lists
 //! from which gaps and log-probabilities follow.
 //!
-//! It uses the frames of the [generation service](super::generate), with prompts that have a
-//! [`Scoring`]. It has a name of its own so that an earlier coordinator refuses it, instead of
-//! ignoring that key and generating.
+//! It uses the [generation service](super::generate), with prompts that have a
+//! [`Scoring`].
 //!
 //! A text with masks is alone in its request. Its client sends the masks as in generation, but
 //! [several ahead](super::masks::MASKS_AHEAD).
@@ -22,8 +21,6 @@ use super::generate::{Prompt, Request, Update, run_request};
 use super::stages::SamplingParams;
 use super::{Dialer, ServiceError};
 
-/// The service's name.
-pub const SERVICE: &str = "score/1";
 /// Maximum [size](request_tokens) of the scored texts of one request. A token's lists have less than
 /// 8 KiB on average, so this bounds the responses that a slow client leaves with the coordinator.
 pub const MAX_REQUEST_TOKENS: usize = 1 << 16;
@@ -186,7 +183,6 @@ impl ScoredTokens {
     }
 
     /// Returns the token at which scoring ended without a result.
-    #[doc(hidden)]
     #[must_use]
     pub const fn too_far(&self) -> Option<TooFar> {
         self.too_far
@@ -263,7 +259,7 @@ pub async fn score(
             on_update(update);
         };
         let mut request = Request::new(model, group.to_vec(), Vec::new());
-        run_request(dialer, SERVICE, &mut request, None, &mut collect).await?;
+        run_request(dialer, &mut request, None, &mut collect).await?;
         for (text, parts) in group.iter().zip(parts) {
             results.push(match parts.last().and_then(|part| part.too_far) {
                 Some(too_far) => Err(too_far),

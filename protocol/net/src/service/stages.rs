@@ -132,7 +132,6 @@ pub enum ChunkKind {
     },
     /// Rows of a text, after each of whose last `count` rows the last stage picks a token with any
     /// decoding. All but the first of those rows are a draft.
-    #[doc(hidden)]
     Decoded {
         /// Number of tokens to pick.
         count: usize,
@@ -140,7 +139,6 @@ pub enum ChunkKind {
         text: TextLengths,
     },
     /// Rows of a given text with any decoding, for which the last stage returns token lists.
-    #[doc(hidden)]
     Listed {
         /// The first token of the completion that gets lists.
         first: usize,
@@ -364,44 +362,12 @@ pub enum FromNode {
         weight_bytes: u64,
         /// Memory for KV caches and saved rows.
         sequence_bytes: u64,
-        /// Whether the node understands [`ChunkKind::Scored`], which earlier releases do not.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        can_score: bool,
-        /// Whether the node understands [`ChunkKind::Masked`], which earlier releases do not.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        can_mask: bool,
-        /// Whether the node understands [`ChunkKind::Decoded`] and [`ChunkKind::Listed`] with every
-        /// decoding. Release 0.2.2 sends the key `can_decode`, but fails on growing lists.
-        #[serde(
-            default,
-            rename = "can_decode_2",
-            skip_serializing_if = "std::ops::Not::not"
-        )]
-        can_decode: bool,
-        /// Whether the node knows layer groups, which earlier releases do not.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        can_prove_groups: bool,
         /// The memory of the GPUs on which the node proves, if it has any.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         gpu_bytes: Option<u64>,
-        /// Whether the node understands [`ChunkKind::Drafted`], which earlier releases do not.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        can_verify_drafts: bool,
         /// Whether the node generates on a GPU.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         has_gpu: bool,
-        /// Whether the node understands [`ToNode::Fork`], which earlier releases do not.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        can_fork: bool,
-        /// Whether the node follows `keeps_stages` of [`ToNode::Run`], which earlier releases do not.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        can_keep_stages: bool,
-        /// Whether the node understands [`ToNode::Rerun`], which earlier releases do not.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        can_rerun: bool,
-        /// Whether the node understands [`ToNode::Admit`], which earlier releases do not.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        can_admit: bool,
         /// The number of GPUs that prove each item together, if the node has any.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         gpus: Option<u16>,

@@ -16,12 +16,6 @@ use crate::identity::{Id, NodeKeyId};
 
 /// The service's name.
 pub const SERVICE: &str = "supply/1";
-/// The name of the same service for [`link_memory`]. A coordinator without continued proofs refuses it.
-#[doc(hidden)]
-pub const LINKS_SERVICE: &str = "supply/2";
-/// The name of the same service for [`report_autoscaler`].
-#[doc(hidden)]
-pub const AUTOSCALER_SERVICE: &str = "supply/3";
 /// Maximum size of an answer: enough for an obstacle of every node to every published model.
 const MAX_ANSWER_BYTES: u64 = 512 << 20;
 
@@ -386,7 +380,6 @@ pub struct Overview {
 }
 
 /// The state of `obelysk cluster autoscale`.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -454,13 +447,11 @@ pub enum Request {
         job: Id<32>,
     },
     /// From a client: asks for the [`link_memory`] of a model.
-    #[doc(hidden)]
     LinkMemory {
         /// The model's id.
         model: Id<32>,
     },
     /// From the autoscaler: its state, for the cluster's status.
-    #[doc(hidden)]
     Autoscaler(AutoscalerReport),
 }
 
@@ -474,30 +465,23 @@ pub async fn report(connection: &Connection, request: &Request) -> Result<(), Se
     exchange(&mut send, &mut recv, request).await
 }
 
-/// Returns what the nodes can serve. For a coordinator of release 0.2.0 or earlier it is empty.
+/// Returns what the nodes can serve.
 ///
 /// # Errors
 /// [`ServiceError`] if no leader answers, or the dialer's identity is no administrator's.
 pub async fn overview(dialer: &mut Dialer, is_autoscaler: bool) -> Result<Overview, ServiceError> {
-    match query(dialer, &Request::Overview { is_autoscaler }).await {
-        Err(ServiceError::Unsupported(_)) => Ok(Overview::default()),
-        answer => answer,
-    }
+    query(dialer, &Request::Overview { is_autoscaler }).await
 }
 
-/// Tells the leader the autoscaler's state. A coordinator before release 0.2.2 is not told.
+/// Tells the leader the autoscaler's state.
 ///
 /// # Errors
 /// [`ServiceError`] if no leader answers, or the dialer's identity is no administrator's.
-#[doc(hidden)]
 pub async fn report_autoscaler(
     dialer: &mut Dialer,
     report: AutoscalerReport,
 ) -> Result<(), ServiceError> {
-    match query_service(dialer, AUTOSCALER_SERVICE, &Request::Autoscaler(report)).await {
-        Err(ServiceError::Unsupported(_)) => Ok(()),
-        answer => answer,
-    }
+    query(dialer, &Request::Autoscaler(report)).await
 }
 
 /// Returns why one of the caller's jobs failed, if the leader saw it fail.
@@ -512,24 +496,15 @@ pub async fn failure_cause(
 }
 
 /// Returns the memory of a typical node, to which the links of a model's continued proofs are cut. It
-/// is 0 if no node has reported any. The inner error says why the cluster cannot prove links.
+/// is 0 if no node has reported any.
 ///
 /// # Errors
 /// [`ServiceError`] if no leader answers.
-#[doc(hidden)]
-pub async fn link_memory(
-    dialer: &mut Dialer,
-    model: [u8; 32],
-) -> Result<Result<u64, String>, ServiceError> {
+pub async fn link_memory(dialer: &mut Dialer, model: [u8; 32]) -> Result<u64, ServiceError> {
     let request = Request::LinkMemory { model: Id(model) };
     let mut retries = 0..crate::leader::MAX_FAILOVER_RETRIES;
     loop {
-        match query_service(dialer, LINKS_SERVICE, &request).await {
-            Err(ServiceError::Unsupported(_)) => {
-                let reason = "coordinators before release 0.2.2 cannot make continued proofs; \
-                              upgrade them";
-                return Ok(Err(reason.to_owned()));
-            }
+        match query(dialer, &request).await {
             Err(error) if error.is_temporary() && retries.next().is_some() => {}
             answer => return answer,
         }
@@ -557,15 +532,7 @@ async fn query<T: DeserializeOwned>(
     dialer: &mut Dialer,
     request: &Request,
 ) -> Result<T, ServiceError> {
-    query_service(dialer, SERVICE, request).await
-}
-
-async fn query_service<T: DeserializeOwned>(
-    dialer: &mut Dialer,
-    service: &str,
-    request: &Request,
-) -> Result<T, ServiceError> {
-    let mut stream = dialer.open(service).await?;
+    let mut stream = dialer.open(SERVICE).await?;
     let answer = exchange(&mut stream.send, &mut stream.recv, request).await;
     stream.close().await;
     answer

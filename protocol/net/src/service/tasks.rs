@@ -4,22 +4,13 @@
 //! A task is a specification and input blobs, from which a node computes output blobs. A node keeps one
 //! stream open, on which it sends [`Report`]s and receives [`Order`]s.
 //!
-//! Clients use [`super::task_jobs`]. Those of release 0.2.1 and earlier choose the nodes and compare their
-//! results themselves: they send [`Request`]s, beginning with [`Request::Open`], and receive one [`Response`]
-//! to each.
+//! Clients use [`super::task_jobs`], which also has the name of this service.
 
 use obelysk_protocol::wire::BlobRef;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::{Id, NodeKeyId};
 
-/// The service's name.
-pub const SERVICE: &str = "tasks/1";
-/// The name under which a process's further nodes open the service. An earlier coordinator refuses
-/// it, because it would present them as machines of their own.
-pub const FURTHER_NODE_SERVICE: &str = "tasks/2";
-/// The name of the run that all compressions by earlier clients share. It is never published.
-pub const COMPRESSION_RUN: &str = "compressed-proofs";
 /// Maximum size of a blob sent inside a frame. Published tokenizers reach 40 MiB.
 pub const MAX_PAYLOAD_BYTES: u64 = 256 << 20;
 /// Maximum size of a task's access data: a signed URL of 2 KiB for each of several hundred files.
@@ -182,34 +173,15 @@ pub enum Order {
     Upload,
 }
 
-/// From an administrator to the coordinator.
+/// A request of a registration's client to the coordinator's store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
-    /// Begins or resumes the run that builds a model. Answered by [`Response::Opened`].
-    Open {
-        /// The model's name, under which results are stored.
-        name: String,
-        /// The model's source, for display.
-        source: String,
-        /// Whether the administrator reads [`Resources::first_node`]. An earlier release does not,
-        /// and is shown only the first node of each process.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        knows_machines: bool,
-    },
     /// Checks whether the store has space for this many more bytes.
     CheckSpace(u64),
-    /// Waits briefly for new events. Answered by [`Response::Status`].
-    Poll,
-    /// Requests the number of connected nodes, whether or not they take tasks. Answered by
-    /// [`Response::Connected`].
-    CountNodes,
-    /// Gives a task to a node; the payload is the access data. Answered by `Done`, `Busy` or
-    /// `Missing`.
-    Start(NodeKeyId, Task),
     /// Stores the payload as a blob.
     Put,
-    /// Requests a blob, which is returned as the payload of [`Response::Done`].
+    /// Requests a blob, which is returned as the payload of the response.
     Get(Blob),
     /// Publishes the model with this id and manifest (the list of its files) under the run's name,
     /// and deletes the run's results.
@@ -237,48 +209,6 @@ impl Worker {
     }
 }
 
-/// The outcome of one of the run's tasks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Event {
-    /// The task finished, and its result is stored.
-    Finished(TaskResult),
-    /// The task ended without a result.
-    Failed {
-        /// The id of the task that failed.
-        task: TaskId,
-        /// The node's key id.
-        node: NodeKeyId,
-        /// The node's name.
-        name: String,
-        /// The cause of the failure.
-        failure: TaskFailure,
-    },
-}
-
-/// From the coordinator to an administrator.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Response {
-    /// The run is open. The payload is the JSON list of its stored [`TaskResult`]s.
-    Opened {
-        /// The source with which the run was last opened, if it has results.
-        earlier_source: Option<String>,
-    },
-    /// The current workers, and all events since the previous status.
-    Status(Vec<Worker>, Vec<Event>),
-    /// The number of connected nodes.
-    Connected(usize),
-    /// The node has another task, or has left.
-    Busy,
-    /// The store lacks these inputs.
-    Missing(Vec<Blob>),
-    /// The request is complete.
-    Done,
-    /// The request failed, with cause and remedy.
-    Failed(String),
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -294,32 +224,13 @@ mod tests {
             inputs: vec![blob],
             max_output_bytes: 3,
         };
-        let result = TaskResult {
-            task: task.id(),
-            node: Id([4; 32]),
-            name: "a".to_owned(),
-            outputs: vec![blob],
-            first_node: None,
-        };
         let resources = Resources {
             memory_bytes: 5,
             disk_bytes: 6,
             holds: None,
             first_node: None,
         };
-        let worker = Worker {
-            node: result.node,
-            name: result.name.clone(),
-            resources,
-            running: None,
-        };
         let failure = TaskFailure::new(Cause::Source, "why");
-        let failed = Event::Failed {
-            task: result.task,
-            node: result.node,
-            name: result.name.clone(),
-            failure: failure.clone(),
-        };
         let reports = [
             Report::Ready(resources),
             Report::Made(vec![blob]),
@@ -327,36 +238,12 @@ mod tests {
             Report::Failed(failure),
         ];
         let requests = [
-            Request::Open {
-                name: "m".to_owned(),
-                source: "s".to_owned(),
-                knows_machines: false,
-            },
             Request::CheckSpace(7),
-            Request::Poll,
-            Request::CountNodes,
-            Request::Start(result.node, task.clone()),
             Request::Put,
             Request::Get(blob),
             Request::Publish(Id([8; 32]), blob),
         ];
-        let responses = [
-            Response::Opened {
-                earlier_source: None,
-            },
-            Response::Status(vec![worker], vec![Event::Finished(result), failed]),
-            Response::Connected(9),
-            Response::Busy,
-            Response::Missing(vec![blob]),
-            Response::Done,
-            Response::Failed("why".to_owned()),
-        ];
-        let frames = (
-            reports,
-            [Order::Run(task), Order::Upload],
-            requests,
-            responses,
-        );
+        let frames = (reports, [Order::Run(task), Order::Upload], requests);
         assert_eq!(
             serde_json::to_string(&frames).unwrap(),
             include_str!("tasks-1.json").trim_end()

@@ -91,17 +91,8 @@ fn headers_match_golden_bytes() {
             memory_bytes: 2,
             weight_bytes: 3,
             sequence_bytes: 4,
-            can_score: false,
-            can_mask: false,
-            can_decode: false,
-            can_prove_groups: false,
             gpu_bytes: None,
-            can_verify_drafts: false,
             has_gpu: false,
-            can_fork: false,
-            can_keep_stages: false,
-            can_admit: false,
-            can_rerun: false,
             gpus: None,
             process: None,
             only_proves: false,
@@ -177,7 +168,6 @@ fn headers_match_golden_bytes() {
     }
     let mut request = generate::Request::new(model.0, Vec::new(), Vec::new());
     request.id = Some(Id([1; 16]));
-    request.knows_quotas = true;
     assert_matches_next_line(lines, &request);
     assert_matches_next_line(lines, &generate::Update::OverQuota("a".to_owned()));
     for frame in [

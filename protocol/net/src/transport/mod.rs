@@ -32,7 +32,7 @@ pub use frames::{read_message, read_message_within, write_message};
 pub use link::WindowReservation;
 pub use listener::{Accepted, Listener};
 pub use partial::{CompleteBlob, CompleteFile, PartialBlobs, free_disk_bytes};
-pub use peer::{ANNOUNCED_LOG_FORMAT, common_log_format, connect_peer, listen_peers};
+pub use peer::{connect_peer, listen_peers};
 pub use quinn;
 pub(crate) use resume::read_file_outline;
 pub use resume::{

@@ -5,18 +5,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use obelysk_protocol::wire::ALPN_PEER;
-use quinn::crypto::rustls::HandshakeData;
 use quinn::{Connection, Endpoint, TransportConfig, VarInt};
 
 use super::tls::{self, ClientIdentity, Fingerprint, ServerTls};
 use crate::address::CoordinatorAddress;
 use crate::error::{NodeError, TransportError};
-
-/// The ALPN names between coordinators, newest first. They carry the same messages, and tell which
-/// format of the log both sides read: the last name stands for format 1.
-pub(super) const PEER_PROTOCOLS: [&[u8]; 2] = [b"obelysk-peer/1+log2", ALPN_PEER];
-/// The log format that this release announces to other coordinators.
-pub const ANNOUNCED_LOG_FORMAT: u32 = PEER_PROTOCOLS.len() as u32;
 
 /// Idle timeout between coordinators. It is shorter than for nodes, because an election has to wait
 /// for it.
@@ -59,20 +52,8 @@ pub async fn connect_peer(
         super::resolve(&CoordinatorAddress::from_host_port(host_port, pin).map_err(resolve_error)?)
             .await?;
     let remote = super::first_reachable(endpoint, &addresses);
-    let crypto = tls::client_config(pin, &PEER_PROTOCOLS, Some(identity))?;
+    let crypto = tls::client_config(pin, &[ALPN_PEER], Some(identity))?;
     super::dial_with(endpoint, remote, crypto, peer_transport()).await
-}
-
-/// Returns the highest log format that the coordinators at both ends of a connection read.
-#[must_use]
-pub fn common_log_format(connection: &Connection) -> u32 {
-    let negotiated = connection
-        .handshake_data()
-        .and_then(|data| data.downcast::<HandshakeData>().ok()?.protocol);
-    (1..)
-        .zip(PEER_PROTOCOLS.into_iter().rev())
-        .find(|(_, name)| negotiated.as_deref() == Some(*name))
-        .map_or(1, |(format, _)| format)
 }
 
 fn peer_transport() -> TransportConfig {

@@ -328,7 +328,7 @@ pub(super) fn server_config(
                 obelysk_protocol::wire::ALPN_JOIN,
             ],
         ),
-        Audience::Coordinators => (client_verifier, &super::peer::PEER_PROTOCOLS),
+        Audience::Coordinators => (client_verifier, &[obelysk_protocol::wire::ALPN_PEER]),
     };
     let client_verifier = client_verifier
         .build()

@@ -88,7 +88,6 @@ pub struct SignedResponse {
     /// The request. Reading it fails if it continues a conversation that was not saved.
     pub request: Result<Request, RequestError>,
     /// The same request, without the parameters that the receipt lists as ignored.
-    #[doc(hidden)]
     pub served: Result<Request, RequestError>,
     /// The signed answers, in the order of the receipt.
     pub messages: Vec<VerifiedMessage>,

@@ -14,7 +14,6 @@ pub use answer::{DeliveredAnswer, End};
 pub(crate) use check::Origin;
 pub use check::{ReceiptError, SignedResponse};
 pub use key::{InvalidLogKey, LogKey, TEXT_SIGNATURE};
-#[doc(hidden)]
 pub use saved::verify_receipt_after;
 pub use saved::{SavedExchange, SignedChoice, VerifiedReceipt, verify_receipt};
 pub use statement::{Receipt, SignedAnswer};

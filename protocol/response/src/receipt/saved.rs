@@ -106,7 +106,6 @@ pub fn verify_receipt(
 ///
 /// # Errors
 /// As [`verify_receipt`]. A response that reuses an id which `lookup` knows is rejected.
-#[doc(hidden)]
 pub fn verify_receipt_after(
     request: &[u8],
     response: &[u8],

@@ -76,7 +76,6 @@ impl Receipt {
     }
 
     /// Adds the server's choices about the request.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_terms(self, terms: Terms) -> Self {
         Self {
@@ -87,7 +86,6 @@ impl Receipt {
     }
 
     /// Returns the server's choices about the request.
-    #[doc(hidden)]
     pub const fn terms(&self) -> Terms {
         Terms {
             level: self.oldest_verifier,

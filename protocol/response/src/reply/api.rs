@@ -46,7 +46,6 @@ impl Api {
     }
 
     /// Returns the API of generated text to which a URL's path belongs.
-    #[doc(hidden)]
     pub fn of_route(path: &str) -> Option<Self> {
         match path {
             "/v1/chat/completions" => Some(Self::Chat),
@@ -58,7 +57,6 @@ impl Api {
     }
 
     /// Whether its requests and responses are translated to and from Chat Completions.
-    #[doc(hidden)]
     pub const fn is_translated(self) -> bool {
         matches!(self, Self::Responses | Self::Messages)
     }

@@ -152,7 +152,6 @@ impl ReplyDecoder {
     }
 
     /// Makes the decoder name the stop sequence, if the response to this request does.
-    #[doc(hidden)]
     #[must_use]
     pub fn for_request(mut self, request: &Request) -> Self {
         self.names_stop_sequence =
@@ -161,7 +160,6 @@ impl ReplyDecoder {
     }
 
     /// Returns the `stop_reason` of an answer whose finish reason is `stop`.
-    #[doc(hidden)]
     #[must_use]
     pub fn stop_sequence(&self) -> Option<String> {
         let is_named = self.names_stop_sequence && !self.has_calls;
@@ -173,7 +171,6 @@ impl ReplyDecoder {
 
     /// States the answer's index in its response and its sampling, from which the ids of its calls
     /// derive. By default, it is the first and is greedy.
-    #[doc(hidden)]
     #[must_use]
     pub const fn for_choice(mut self, index: usize, sampling: Option<Sampling>) -> Self {
         if let Some(call_ids) = &mut self.call_ids {
@@ -239,7 +236,6 @@ impl ReplyDecoder {
     }
 
     /// Reads a whole completion, up to its first end token or stop sequence.
-    #[doc(hidden)]
     pub fn read(
         mut self,
         tokenizer: &dyn Tokenize,

@@ -85,7 +85,6 @@ impl DefaultSampling {
     }
 
     /// Returns only the temperature.
-    #[doc(hidden)]
     #[must_use]
     pub const fn without_options(self) -> Self {
         Self {

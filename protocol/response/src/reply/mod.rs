@@ -47,13 +47,10 @@ mod tools;
 mod translation;
 
 pub use abilities::Abilities;
-#[doc(hidden)]
 pub use anthropic::MESSAGE_PREFIX;
-#[doc(hidden)]
 pub use api::Api;
 pub use call_ids::call_id;
 pub use decoder::{ReplyDecoder, ReplyFormat, Step};
-#[doc(hidden)]
 pub use decoding::{AnswerDecoding, options_json, parameters_json, with_earlier_top_k};
 pub use default_sampling::{DefaultSampling, DefaultSamplingError};
 pub use dialect::Dialect;
@@ -63,35 +60,27 @@ pub use encoders::{
 };
 pub use error::RequestError;
 pub use fields::{Fields, Kind, MAX_BODY_BYTES, SeedSource, TokenOptions};
-#[doc(hidden)]
 pub use level::{OLDEST_VERIFIER, UnknownLevel, VerifierLevel};
 pub use logprobs::LogprobWriter;
 pub use output::{
     CHAT_PREFIX, COMPLETION_PREFIX, RESPONSE_PREFIX, Reply, ToolCall, finish_reason, usage,
 };
-#[doc(hidden)]
 pub use overlap::{has_one_reading, is_only_for_messages};
 pub use pair::TextPair;
-#[doc(hidden)]
 pub use parameters::changes_answer;
 pub use prompt::{Chat, Completion, EncodedPrompt, Prompt};
-#[doc(hidden)]
 pub use rebuild::prompt_warnings;
 pub use rebuild::{read_parameters, rebuild_prompt, skipped_parameters};
 pub use request::{MAX_ANSWERS, Request, RequestRules, read_request};
 pub(crate) use responses::ToolNames;
 pub use responses::{ResponseContext, ResponseWriter, to_chat_request};
-#[doc(hidden)]
 pub use store::ResponseStore;
-#[doc(hidden)]
 pub use terms::Terms;
 pub use text::decode_as_served;
 pub(crate) use text::special_name;
 pub use token_limits::{EndTokens, TOKEN_LIMITS};
 pub use tools::STRICT;
-#[doc(hidden)]
 pub use tools::call_openings;
 pub(crate) use tools::{MAX_NAME_BYTES, MAX_TOOLS};
 pub(crate) use translation::Context;
-#[doc(hidden)]
 pub use translation::{ApiWriter, Translation, error_body, translate, translate_saved};

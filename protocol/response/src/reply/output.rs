@@ -20,7 +20,6 @@ pub struct ToolCall {
     /// may be cut off or malformed.
     pub arguments: String,
     /// Its id, at the levels that derive one from the answer. Otherwise [`call_id`] gives it.
-    #[doc(hidden)]
     pub id: Option<String>,
 }
 
@@ -46,10 +45,8 @@ pub struct Reply {
     /// The calls. A later piece may continue the last one.
     pub calls: Vec<ToolCall>,
     /// In a piece, the text that continues the arguments of an earlier piece's call.
-    #[doc(hidden)]
     pub more_arguments: String,
     /// The stop sequence that ended a whole answer without calls, if its response names that.
-    #[doc(hidden)]
     pub stop_sequence: Option<String>,
 }
 
@@ -72,7 +69,6 @@ impl Reply {
 
     /// Divides a piece into those that get a chunk each. As at OpenAI, a call with an id of its own
     /// is announced without arguments.
-    #[doc(hidden)]
     #[must_use]
     pub fn into_chunks(mut self) -> Vec<Self> {
         if self.calls.iter().all(|call| call.id.is_none()) {

@@ -208,7 +208,6 @@ impl Prompt {
     }
 
     /// Returns the ways in which the tokens of a chat may not be what its author meant.
-    #[doc(hidden)]
     pub fn warnings(&self, tokenizer: &dyn Tokenize, template: &Template) -> Warnings {
         let tokens = ControlTokens {
             tokenizer,
@@ -253,7 +252,6 @@ impl Prompt {
 
     /// Gives each tool's schema the order of keys that it has in a logged prompt. A receipt does not
     /// sign that order, so a saved request may have another.
-    #[doc(hidden)]
     pub fn restore_key_order(&mut self, logged: &Self) {
         let (Self::Conversation(own), Self::Conversation(logged)) = (self, logged) else {
             return;

@@ -71,10 +71,8 @@ pub struct Request {
     /// The oldest release whose verifier must accept the response.
     pub level: VerifierLevel,
     /// Whether the request itself names that level.
-    #[doc(hidden)]
     pub names_level: bool,
     /// The server's default sampling, if it applies.
-    #[doc(hidden)]
     pub default_sampling: Option<DefaultSampling>,
     /// The stop sequences.
     pub stops: Vec<String>,
@@ -116,7 +114,6 @@ pub struct Request {
     /// Whether release 0.2.0 tries to constrain a demanded call, in [`Self::constrain_call`].
     pub has_strict_call: bool,
     /// Whether every token of an answer may have a mask.
-    #[doc(hidden)]
     pub has_long_masks: bool,
 }
 
@@ -158,7 +155,6 @@ impl Request {
     }
 
     /// Returns the server's choices that the response and its receipt must name.
-    #[doc(hidden)]
     #[must_use]
     pub fn terms(&self) -> Terms {
         // No level changes what an encoder's response has.
@@ -171,7 +167,6 @@ impl Request {
     }
 
     /// Whether the request or its response states the level. Otherwise a verifier cannot know it.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_known_level(&self) -> bool {
         self.names_level || self.level.is_announced()
@@ -181,7 +176,6 @@ impl Request {
     ///
     /// # Errors
     /// As [`Self::constrain`].
-    #[doc(hidden)]
     pub fn constrain_at_level(
         &mut self,
         prompts: &mut [EncodedPrompt],

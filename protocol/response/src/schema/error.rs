@@ -1,7 +1,7 @@
 //! Defines the reasons why an answer cannot follow a schema.
 
 use super::MAX_SCHEMA_BYTES;
-use super::earlier_formats::{MAX_DEPTH, MAX_SIZE};
+use super::stored::{MAX_DEPTH, MAX_SIZE};
 use crate::grammar::GrammarError;
 use crate::reply::RequestError;
 

@@ -4,8 +4,7 @@ use super::budget::Budget;
 use super::reasoning::Block;
 use super::scanner::{Recent, Scanner};
 use super::{
-    CallCount, Calls, Constraint, SchemaError, Vocabulary, earlier_formats, token_choices,
-    token_filter,
+    CallCount, Calls, Constraint, SchemaError, Vocabulary, stored, token_choices, token_filter,
 };
 use crate::grammar::{Cursor, Grammar};
 use obelysk_protocol::circuit::lists::TokenMask;
@@ -19,7 +18,7 @@ const MAX_SPACE_BYTES: usize = 32;
 pub struct Matcher(Version);
 
 enum Version {
-    Earlier(Box<earlier_formats::Matcher>),
+    Earlier(Box<stored::Matcher>),
     Current(Box<ReplyMatcher>),
     Tokens(token_choices::Matcher),
     Filter(token_filter::Matcher),
@@ -45,7 +44,7 @@ impl Matcher {
                 constraint.budget(),
             )?)
         } else if constraint.is_released() {
-            Version::Earlier(earlier_formats::Matcher::new(constraint, vocabulary)?.into())
+            Version::Earlier(stored::Matcher::new(constraint, vocabulary)?.into())
         } else {
             Version::Current(ReplyMatcher::new(constraint, vocabulary)?.into())
         }))
@@ -71,7 +70,6 @@ impl Matcher {
     ///
     /// # Errors
     /// Also fails if the mask allows no other token.
-    #[doc(hidden)]
     pub fn usable_mask_after(
         &mut self,
         completion: &[u32],

@@ -5,12 +5,12 @@
 
 mod budget;
 mod calls;
-mod earlier_formats;
 mod error;
 mod matcher;
 mod plain_text;
 mod reasoning;
 mod scanner;
+mod stored;
 mod strict_tools;
 mod syntax;
 mod tagged_arguments;
@@ -165,7 +165,6 @@ impl Constraint {
 
     /// Lets the answer have any number of masks, as in a continued proof, whose limits bound only
     /// each link. No mask changes. Grammar 1 keeps its own limit.
-    #[doc(hidden)]
     #[must_use]
     pub const fn without_mask_limit(mut self) -> Self {
         self.is_unlimited = true;
@@ -174,7 +173,6 @@ impl Constraint {
 
     /// Lets the answer have as many masks as a verifier of release 0.2.2 accepts. No mask changes.
     /// Grammar 1 keeps its own limit.
-    #[doc(hidden)]
     #[must_use]
     pub const fn with_long_masks(mut self) -> Self {
         self.has_long_masks = !self.is_released();
@@ -182,28 +180,24 @@ impl Constraint {
     }
 
     /// Whether [`Self::with_long_masks`] has lifted the limits.
-    #[doc(hidden)]
     #[must_use]
     pub const fn has_long_masks(&self) -> bool {
         self.has_long_masks
     }
 
     /// Whether releases before 0.2.2 refuse this constraint in a log.
-    #[doc(hidden)]
     #[must_use]
     pub const fn is_new(&self) -> bool {
         self.text.is_some() || self.names_tokens() || self.has_long_masks
     }
 
     /// Whether the content has a schema, a list of choices, a regular expression or allowed ids.
-    #[doc(hidden)]
     #[must_use]
     pub const fn has_content(&self) -> bool {
         !self.schema.is_empty() || self.text.is_some() || self.names_tokens()
     }
 
     /// Whether both constrain their content alike, apart from the drift of doubles.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_same_content(&self, other: &Self) -> bool {
         self.text == other.text
@@ -212,7 +206,6 @@ impl Constraint {
     }
 
     /// Returns the distinct choices of the content in ascending order, if it has a list of them.
-    #[doc(hidden)]
     #[must_use]
     pub fn choice_list(&self) -> Option<&[String]> {
         match self.text.as_ref()? {
@@ -222,28 +215,24 @@ impl Constraint {
     }
 
     /// Returns the allowed ids of each position, if this was made by [`Self::tokens`].
-    #[doc(hidden)]
     #[must_use]
     pub fn token_choices(&self) -> Option<&[Vec<u32>]> {
         self.tokens.as_ref().map(TokenChoices::positions)
     }
 
     /// Returns the JSON of the allowed ids and the minimum length, if there are any.
-    #[doc(hidden)]
     #[must_use]
     pub fn filter_json(&self) -> Option<Value> {
         self.filter.as_ref().map(|filter| serde_json::json!(filter))
     }
 
     /// Whether the rules name token ids instead of texts.
-    #[doc(hidden)]
     #[must_use]
     pub const fn names_tokens(&self) -> bool {
         self.tokens.is_some() || self.filter.is_some()
     }
 
     /// Returns the regular expression of the content, if it has one.
-    #[doc(hidden)]
     #[must_use]
     pub fn pattern(&self) -> Option<&str> {
         match self.text.as_ref()? {
@@ -275,7 +264,7 @@ impl Constraint {
     /// Whether this is a constraint of grammar 1, which forbids some valid answers.
     #[must_use]
     pub const fn is_released(&self) -> bool {
-        self.grammar == earlier_formats::GRAMMAR
+        self.grammar == stored::GRAMMAR
     }
 
     /// Returns the constraint that release 0.2.0 applies to the same request, if it applies one.
@@ -284,8 +273,7 @@ impl Constraint {
         if self.is_released() {
             return Some(self.clone());
         }
-        self.has_grammar_1
-            .then(|| earlier_formats::translate(self))?
+        self.has_grammar_1.then(|| stored::translate(self))?
     }
 
     /// Returns the mask of each token of a completion, or no masks if all are free.
@@ -316,8 +304,8 @@ impl Constraint {
 
     /// Returns the content's schema, or the demanded call, as a constraint of grammar 1.
     pub(crate) fn in_grammar_1(&self) -> Result<Self, SchemaError> {
-        let earlier = earlier_formats::translate(self).ok_or(SchemaError::Malformed)?;
-        earlier_formats::compile(&earlier).map(|_| earlier)
+        let earlier = stored::translate(self).ok_or(SchemaError::Malformed)?;
+        stored::compile(&earlier).map(|_| earlier)
     }
 
     /// Takes the schema of `logged`, if it is the same apart from the drift of doubles.

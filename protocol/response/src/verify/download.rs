@@ -15,7 +15,6 @@ const MAX_EXTENDED_TIME: Duration = Duration::from_secs(24 * 3600);
 const RETRY_DELAY_S: u64 = 1;
 
 /// Returns whether a server, or the gateway in front of it, responds with this status while it restarts.
-#[doc(hidden)]
 #[must_use]
 pub const fn is_away_status(status: u16) -> bool {
     matches!(status, 502..=504)
@@ -62,7 +61,6 @@ impl Exchange {
     ///
     /// # Errors
     /// As [`Self::verify_from`], or a download fails.
-    #[doc(hidden)]
     pub fn verify_with(
         &self,
         given: &Evidence<'_>,

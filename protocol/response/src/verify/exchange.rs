@@ -86,7 +86,6 @@ impl Exchange {
     ///
     /// # Soundness
     /// The items must come from verdicts, and not from the server.
-    #[doc(hidden)]
     pub fn read_after(
         request: &[u8],
         response: &[u8],

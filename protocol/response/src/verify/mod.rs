@@ -8,7 +8,6 @@
 mod answer;
 mod compressed;
 pub mod conversation;
-#[doc(hidden)]
 pub mod download;
 mod encoders;
 mod error;
@@ -21,7 +20,6 @@ mod verdict;
 
 pub use crate::received::{VerifiedCall, VerifiedMessage};
 pub use crate::reply::{DefaultSampling, DefaultSamplingError};
-#[doc(hidden)]
 pub use compressed::KEY_LIST_FILE;
 pub use error::{Mismatch, ResponseError, printable};
 pub(crate) use error::{malformed, quoted, unusable_request};

@@ -2,7 +2,6 @@
 
 mod calls;
 mod constraints;
-mod earlier_formats;
 mod exact_schemas;
 mod fields;
 mod levels;
@@ -13,6 +12,7 @@ mod published;
 mod reasoning;
 mod requests;
 mod responses;
+mod stored;
 mod stray_calls;
 mod streamed_calls;
 mod text;

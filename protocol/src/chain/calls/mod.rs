@@ -15,15 +15,15 @@ pub use split::{
     split_with_gas, split_within,
 };
 
-pub use super::earlier_formats::calls::statement::{
+pub use super::whole_proof::calls::statement::{
     check_contract_limits, dequantize_bits, descriptor, has_fourth_encoding, key, matmul_dims,
     statement,
 };
-pub use super::earlier_formats::calls::{
+pub use super::whole_proof::calls::{
     CallError, SessionCalls, register, session_calls, session_calls_for,
     session_calls_with_division, session_calls_with_limit, shape_of,
 };
-pub use super::earlier_formats::separate::{single_call, takes_second_encoding};
+pub use super::whole_proof::separate::{single_call, takes_second_encoding};
 
 use super::Felt;
 

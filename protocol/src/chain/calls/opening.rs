@@ -11,7 +11,7 @@ use super::super::felts::{HALVES, put_extension};
 use super::super::interpret::RowTrace;
 use super::super::joint::OracleTree;
 use super::super::{Felt, ReadError};
-use crate::chain::earlier_formats::session::OpeningTrace;
+use crate::chain::whole_proof::session::OpeningTrace;
 use crate::field::{QM31, ZERO, eq_vector};
 use crate::transcript::Digest;
 use crate::verifier::code::CodeDomain;

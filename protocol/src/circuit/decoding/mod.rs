@@ -9,7 +9,6 @@ mod options;
 mod tests;
 mod words;
 
-#[doc(hidden)]
 pub use chooser::{Candidate, Chooser, Chosen};
 pub use options::DecodingOption;
 
@@ -223,7 +222,6 @@ impl Decoding {
     }
 
     /// Returns whether each token is simply the one with the largest logit, after any noise.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_argmax(&self) -> bool {
         self.options().next().is_none() && self.biases.is_empty()
@@ -237,7 +235,6 @@ impl Decoding {
     }
 
     /// Returns whether a proof states the answer in [bounded rows](lists::BoundedRows).
-    #[doc(hidden)]
     #[must_use]
     pub fn needs_bounds(&self, is_masked: bool) -> bool {
         self.is_adjusted() || self.has_growing_lists() || (is_masked && self.truncation().is_some())
@@ -256,7 +253,6 @@ impl Decoding {
     }
 
     /// Returns only the options and the bias, which a statement has in its token lists.
-    #[doc(hidden)]
     #[must_use]
     pub fn rules(&self) -> Self {
         self.clone().with_sampling(None).with_top_logprobs(None)

@@ -66,7 +66,7 @@ impl Int16Model {
     /// Returns whether this projection's biases are stored among the hidden weights.
     #[must_use]
     pub const fn hides(&self, bias: Bias) -> bool {
-        self.flags().hides(bias)
+        self.hidden_biases & bias.bit() != 0
     }
 
     /// Returns the projections of segment `index` that have hidden biases, in the order of their

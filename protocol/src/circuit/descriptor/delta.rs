@@ -1,7 +1,7 @@
 //! Describes a *delta slice*: a layer with a recurrent state in place of attention
 //! (`docs/specification/delta-rule.md`).
 
-use super::{Descriptor, HeadOrder, Int16Model, LayerParams, MAX_SEQUENCES};
+use super::{Descriptor, HeadOrder, Int16Layer, Int16Model, MAX_SEQUENCES};
 use crate::circuit::shape::Blocks;
 use std::ops::Range;
 
@@ -180,7 +180,7 @@ impl DeltaRule {
     }
 }
 
-impl LayerParams<'_> {
+impl Int16Layer {
     /// Returns whether the layer multiplies the output of attention, or of the delta rule, by a gate.
     #[must_use]
     pub const fn has_output_gate(&self) -> bool {
@@ -192,7 +192,7 @@ impl Int16Model {
     /// Returns whether any layer is a delta slice.
     #[must_use]
     pub fn is_hybrid(&self) -> bool {
-        (self.layers.iter()).any(|layer| layer.features().delta_rule.is_some())
+        (self.layers.iter()).any(|layer| layer.features.delta_rule.is_some())
     }
 }
 

@@ -1,7 +1,7 @@
 //! Describes a dense feed-forward block that runs beside a layer's experts, as in Gemma 4
 //! (`docs/specification/layer-features.md`, "Dense block beside experts").
 
-use super::{FeatureMatrix, LayerFeatures, LayerParams, PostNorm, ResidualProjection, Slice};
+use super::{FeatureMatrix, Int16Layer, LayerFeatures, PostNorm, ResidualProjection, Slice};
 
 /// A gated block that reads the same norm as the experts, and shares their activation table. Each
 /// of the two outputs has a norm with gains, and the layer's second post-norm reads their sum.
@@ -77,42 +77,39 @@ impl DenseBlock {
 
 impl LayerFeatures {
     /// Returns the number of inner channels of the dense block beside the experts, or 0.
-    #[doc(hidden)]
     #[must_use]
     pub fn dense_channels(&self) -> u32 {
         self.dense_block.as_ref().map_or(0, |block| block.inner)
     }
 }
 
-impl LayerParams<'_> {
+impl Int16Layer {
     /// Returns the dense block beside the experts as a plain feed-forward slice, so that the code
     /// of those can run it.
-    #[doc(hidden)]
     #[must_use]
-    pub fn dense_block(&self) -> Option<LayerParams<'_>> {
+    pub fn dense_block(&self) -> Option<Self> {
         let block = self.features.dense_block.as_ref()?;
         let slice = Slice::FeedForward {
             inner: block.inner,
             shares_norm: false,
         };
-        Some(LayerParams {
-            gate_bias: &[],
+        Some(Self {
+            gate_bias: Vec::new(),
             gated: Some(block.product_shift),
-            down: &block.down,
+            down: block.down.clone(),
             features: LayerFeatures {
                 slice: Some(slice),
                 ..LayerFeatures::default()
             },
-            ..*self
+            ..self.clone()
         })
     }
 
     /// Returns the addition that gives the output of the feed-forward step: the down projection's,
     /// or the sum of the experts and a dense block.
-    #[doc(hidden)]
     #[must_use]
     pub fn feed_forward_output(&self) -> &ResidualProjection {
         let block = self.features.dense_block.as_ref();
-        block.map_or(self.down, DenseBlock::sum)
+        block.map_or(&self.down, DenseBlock::sum)
     }
 }

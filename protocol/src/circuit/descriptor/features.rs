@@ -49,13 +49,10 @@ pub struct LayerFeatures {
     /// can have any.
     pub suppressed_tokens: Vec<u32>,
     /// A dense block beside the experts. It needs post-norms.
-    #[doc(hidden)]
     pub dense_block: Option<DenseBlock>,
     /// The gated delta rule. A layer has it exactly if it is a [`Slice::Delta`].
-    #[doc(hidden)]
     pub delta_rule: Option<DeltaRule>,
     /// Whether an attention slice multiplies its mix by the activation of a further projection.
-    #[doc(hidden)]
     pub output_gate: bool,
 }
 
@@ -224,34 +221,24 @@ pub enum FeatureMatrix {
     /// The projection to the [`Latents`].
     Latent,
     /// The gate projection of the dense block beside the experts.
-    #[doc(hidden)]
     DenseGate,
     /// Its up projection.
-    #[doc(hidden)]
     DenseUp,
     /// Its down projection.
-    #[doc(hidden)]
     DenseDown,
     /// Gains of the norm after that block.
-    #[doc(hidden)]
     DenseGain,
     /// Gains of the norm after the experts beside it.
-    #[doc(hidden)]
     ExpertsGain,
     /// A delta slice's projection to its queries, keys and values.
-    #[doc(hidden)]
     DeltaQkv,
     /// Its projection to each head's decay and strength.
-    #[doc(hidden)]
     DeltaGates,
     /// The taps of its convolution, laid out like gains.
-    #[doc(hidden)]
     DeltaTaps,
     /// Its projection into the residual stream.
-    #[doc(hidden)]
     DeltaOutput,
     /// The projection that gates the output of attention or of the delta rule.
-    #[doc(hidden)]
     OutputGate,
 }
 
@@ -321,8 +308,8 @@ impl Int16Model {
     /// Names one of the model's layer features for a message, if it has any.
     #[must_use]
     pub fn layer_feature_name(&self) -> Option<&'static str> {
-        let features: Vec<_> = self.layers.iter().map(Int16Layer::features).collect();
-        let any = |has: fn(&LayerFeatures) -> bool| features.iter().any(has);
+        let features: Vec<_> = self.layers.iter().map(|layer| &layer.features).collect();
+        let any = |has: fn(&LayerFeatures) -> bool| features.iter().copied().any(has);
         [
             (any(|f| f.delta_rule.is_some()), "the gated delta rule"),
             (any(|f| f.experts.is_some()), "a mixture of experts"),
@@ -357,22 +344,20 @@ impl Int16Model {
     pub fn has_fine_attention(&self) -> bool {
         let with_attention = || self.layers.iter().filter(|layer| layer.has_attention());
         with_attention().next().is_some()
-            && with_attention().all(|layer| layer.features().fine_attention)
+            && with_attention().all(|layer| layer.features.fine_attention)
     }
 
     /// Switches [fine attention](LayerFeatures::fine_attention) on or off in every layer with
     /// attention. That changes the model's function and id, but none of its weights.
     pub fn set_fine_attention(&mut self, is_fine: bool) {
         for layer in self.layers.iter_mut().filter(|layer| layer.has_attention()) {
-            let mut features = layer.features();
-            features.fine_attention = is_fine;
-            layer.set_features(&features);
+            layer.features.fine_attention = is_fine;
         }
     }
 
     /// Returns the soft cap on the logits, if it is part of the proved function.
     #[must_use]
     pub fn logit_cap(&self) -> Option<SoftCap> {
-        self.layers.last()?.features().logit_cap
+        self.layers.last()?.features.logit_cap
     }
 }

@@ -5,8 +5,9 @@
 //! Attention channels are in *proof order*, which [`HeadOrder`] defines. In a model with RoPE, each
 //! half of a query or key head is split into parts; in all other cases the whole head is.
 
-use super::NormSpec;
 use super::heads::HeadOrder;
+use super::{LayerFeatures, NormSpec};
+use std::sync::Arc;
 
 /// A registered int16 decoder, without its weights.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,9 +42,10 @@ pub struct Int16Model {
     /// have at most one witness for any weights.
     pub hidden_weights: bool,
     /// With hidden weights, the [`Bias::bit`](super::Bias::bit) of every projection whose biases
-    /// are stored among the weights. If any bit is set, the descriptor lists no biases. The top bit
-    /// is reserved for [sections](super::Sections); [`Self::hidden_bias_bits`] masks it out.
+    /// are stored among the weights. If any bit is set, the descriptor lists no biases.
     pub hidden_biases: u8,
+    /// Whether the descriptor has the one-witness [section](super::Sections).
+    pub one_witness: bool,
     /// Whether every position has a learned vector that is added to the embedding.
     pub learned_positions: bool,
     /// RoPE angle per position for each rotated pair, in units of 2^-64 turns. Has `head_dim / 2`
@@ -56,7 +58,7 @@ pub struct Int16Model {
 }
 
 /// One transformer layer. Norms have no gain or bias, because both are folded into the following
-/// matrices. Code that computes on a layer [unpacks](Self::unpack) it first.
+/// matrices.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Int16Layer {
     /// Norm before attention.
@@ -77,14 +79,15 @@ pub struct Int16Layer {
     /// Biases added to the accumulators of the projection that feeds the activation.
     pub gate_bias: Vec<i32>,
     /// The activation of y in `[-2^15, 2^15)` is `activation[y + 2^15]`: 65,536 entries. Without
-    /// `gated`, the result is the input of `down`. Any [features](Self::features) are stored after
-    /// these entries; [`Self::activation_table`] omits them.
-    pub activation: Vec<i32>,
+    /// `gated`, the result is the input of `down`. It is shared, so that a layer is cheap to clone.
+    pub activation: Arc<[i32]>,
     /// The shift s of a gated block. If present, the activation g is multiplied by a second
     /// projection t, and the input of `down` is `floor((g t + 2^(s-1)) / 2^s)`.
     pub gated: Option<u8>,
     /// Down projection, into the residual stream.
     pub down: ResidualProjection,
+    /// The layer's optional steps.
+    pub features: LayerFeatures,
 }
 
 /// A projection whose output is added to the residual stream:
@@ -117,6 +120,13 @@ pub struct Int16Head {
 }
 
 impl Int16Model {
+    /// Returns whether the circuits have at most one witness for any weights, even weights that break
+    /// the bounds checked at registration.
+    #[must_use]
+    pub const fn has_one_witness(&self) -> bool {
+        self.hidden_weights || self.one_witness
+    }
+
     /// Returns the order of the attention channels.
     #[must_use]
     pub const fn order(&self) -> HeadOrder {

@@ -6,7 +6,6 @@
 //! Vectors have one entry per output channel. A window is an inclusive range of integers, and a
 //! tile is the block of a weight matrix that is committed as a unit.
 
-mod adapters;
 mod bias;
 mod decoder;
 mod delta;
@@ -16,8 +15,8 @@ mod features;
 mod heads;
 mod int16;
 mod latents;
+mod layer;
 mod norm_shape;
-mod params;
 mod sections;
 mod sigmoid;
 mod slice;
@@ -28,9 +27,7 @@ pub use decoder::{
     Accumulated, Branch, BranchNorm, Decoder, DecoderLayer, Head, HeadNorm, Rotary, Rotated,
     ScoreCap, TokenEmbed,
 };
-#[doc(hidden)]
 pub use delta::{DeltaHead, DeltaRule, WrappedScale};
-#[doc(hidden)]
 pub use dense_block::DenseBlock;
 pub use encoder::{
     EmbedSpec, Encoder, LayerSpec, OutputSpec, Residual, SECOND_TYPE_OFFSET, TypedToken,
@@ -40,7 +37,6 @@ pub use heads::HeadOrder;
 pub use int16::{Int16Head, Int16Layer, Int16Model, ResidualProjection};
 pub use latents::Latents;
 pub use norm_shape::NormShape;
-pub use params::{DecoderFlags, LayerParams};
 pub use sections::{SectionError, Sections};
 pub use sigmoid::SigmoidRouting;
 pub use slice::Slice;

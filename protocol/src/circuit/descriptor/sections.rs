@@ -27,7 +27,7 @@ impl Sections {
     }
 
     /// Returns whether the one-witness section is present. Models with hidden weights use the
-    /// one-witness circuits without it: see [`DecoderFlags`](super::DecoderFlags).
+    /// one-witness circuits without it: see [`Int16Model::has_one_witness`](super::Int16Model::has_one_witness).
     #[must_use]
     pub const fn one_witness(&self) -> bool {
         self.one_witness
@@ -60,7 +60,7 @@ impl Descriptor {
     pub fn set_sections(&mut self, sections: &Sections) -> Result<(), SectionError> {
         match self {
             Self::Language(model) if !model.hidden_weights => {
-                model.set_one_witness(sections.one_witness);
+                model.one_witness = sections.one_witness;
                 Ok(())
             }
             _ if sections.is_empty() => Ok(()),

@@ -1,7 +1,7 @@
 //! Describes *slices*: entries of [`Int16Model::layers`] that hold only a part of a transformer
 //! layer, so that no node needs all its weights (`docs/specification/layer-features.md`, "Slices").
 
-use super::{Int16Layer, Int16Model};
+use super::Int16Model;
 
 /// The part of a transformer layer that an [`Int16Layer`] holds. In every slice,
 /// [`Int16Layer::attn_norm`] is the norm that it reads, and the fields of the absent block are
@@ -20,7 +20,6 @@ pub enum Slice {
         shares_norm: bool,
     },
     /// The gated delta rule alone: a recurrent state in place of attention.
-    #[doc(hidden)]
     Delta,
 }
 
@@ -28,7 +27,7 @@ impl Int16Model {
     /// Returns whether layer `index` reads the same normalised stream as the layer before it.
     #[must_use]
     pub fn shares_norm(&self, index: usize) -> bool {
-        let layer = self.layers.get(index).map(Int16Layer::unpack);
+        let layer = self.layers.get(index);
         layer.is_some_and(|layer| layer.shares_norm())
     }
 

@@ -11,23 +11,19 @@ impl Int16Model {
     #[must_use]
     pub fn suppressed_tokens(&self) -> Vec<u32> {
         let last = self.layers.last();
-        last.map_or(Vec::new(), |layer| layer.features().suppressed_tokens)
+        last.map_or(Vec::new(), |layer| layer.features.suppressed_tokens.clone())
     }
 
     /// Stores the suppressed tokens among the features of the last layer. Their weights and biases in
     /// the head must be zero.
-    #[doc(hidden)]
     pub fn set_suppressed_tokens(&mut self, ids: &[u32]) {
         if let Some(layer) = self.layers.last_mut() {
-            let mut features = layer.features();
-            features.suppressed_tokens = ids.to_vec();
-            layer.set_features(&features);
+            layer.features.suppressed_tokens = ids.to_vec();
         }
     }
 
     /// Returns what is added to the head's products to get logits: its `biases`, which may be hidden
     /// ones, and [`ABSENT`] for each suppressed token. An empty list stands for zeros.
-    #[doc(hidden)]
     #[must_use]
     pub fn logit_offsets<'a>(&self, biases: &'a [i32]) -> Cow<'a, [i32]> {
         let suppressed = self.suppressed_tokens();
@@ -47,7 +43,6 @@ impl Int16Model {
 
 impl TokenMask {
     /// Returns whether the mask leaves a model with these suppressed tokens nothing to choose.
-    #[doc(hidden)]
     #[must_use]
     pub fn allows_only(&self, suppressed: &[u32]) -> bool {
         let allowed = suppressed.iter().filter(|&&id| self.allows(id)).count();

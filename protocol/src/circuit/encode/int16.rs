@@ -3,7 +3,9 @@
 use super::reader::Reader;
 use super::writer::Writer;
 use super::{ACTIVATION_ROWS, DecodeError, MAX_CHANNELS, MAX_VOCAB};
-use crate::circuit::descriptor::{Bias, Int16Head, Int16Layer, Int16Model, ResidualProjection};
+use crate::circuit::descriptor::{
+    Bias, Int16Head, Int16Layer, Int16Model, LayerFeatures, ResidualProjection,
+};
 
 impl Writer {
     pub(super) fn int16(&mut self, model: &Int16Model) {
@@ -23,7 +25,7 @@ impl Writer {
             self.projection(&layer.o);
             self.norm(&layer.ffn_norm);
             self.i32_vec(&layer.gate_bias);
-            self.delta_table(layer.activation_table());
+            self.delta_table(&layer.activation);
             // A gated block never has the shift 0, so 0 can encode "not gated".
             self.0.push(layer.gated.unwrap_or(0));
             self.projection(&layer.down);
@@ -102,6 +104,7 @@ impl Reader<'_> {
                     .then(|| self.byte("head.fraction"))
                     .transpose()?,
             },
+            one_witness: false,
             hidden_biases: if has_hidden_biases {
                 self.hidden_biases()?
             } else {
@@ -131,9 +134,10 @@ impl Reader<'_> {
             o: self.projection()?,
             ffn_norm: self.norm()?,
             gate_bias: self.i32_vec("gate.bias")?,
-            activation: self.delta_table("activation")?,
+            activation: self.delta_table("activation")?.into(),
             gated: Some(self.byte("gated")?).filter(|&shift| shift > 0),
             down: self.projection()?,
+            features: LayerFeatures::default(),
         })
     }
 

@@ -36,7 +36,7 @@ impl Writer {
             let mut payload = Self(Vec::new());
             payload.length(model.layers.len());
             for layer in &model.layers {
-                payload.i32_vec(layer.feature_words());
+                payload.i32_vec(&layer.features.to_words());
             }
             entries.push((LAYER_FEATURES_TAG, payload.0));
         }
@@ -130,8 +130,8 @@ impl DecodedSections {
         if features.len() != model.layers.len() || !has_full_tables {
             return Err(INVALID_FEATURES);
         }
-        for (layer, features) in model.layers.iter_mut().zip(&features) {
-            layer.set_features(features);
+        for (layer, features) in model.layers.iter_mut().zip(features) {
+            layer.features = features;
         }
         // A section without any feature would be a second encoding of a plain model.
         model

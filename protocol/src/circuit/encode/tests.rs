@@ -171,17 +171,18 @@ fn int16_fixture() -> Descriptor {
         },
         ffn_norm: norm.clone(),
         gate_bias: vec![-1, 1],
-        activation: vec![-300, -301, -174, -302],
+        activation: vec![-300, -301, -174, -302].into(),
         gated: Some(12),
         down: ResidualProjection {
             low: 10,
             shift: 2,
             bias: Vec::new(),
         },
+        features: Default::default(),
     };
     let ungated = Int16Layer {
         q_bias: Vec::new(),
-        activation: vec![1 << 19],
+        activation: vec![1 << 19].into(),
         gated: None,
         window: 0,
         ..gated.clone()
@@ -202,6 +203,7 @@ fn int16_fixture() -> Descriptor {
         stream_log: 25,
         hidden_weights: false,
         hidden_biases: 0,
+        one_witness: false,
         learned_positions: true,
         frequencies: vec![u64::MAX],
         layers: vec![gated, ungated],

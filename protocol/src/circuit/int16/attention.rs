@@ -12,7 +12,7 @@
 
 use super::super::builder::Builder;
 use super::super::continued::PAGE_LOG;
-use super::super::descriptor::{Bias, FeatureMatrix, LayerParams};
+use super::super::descriptor::{Bias, FeatureMatrix, Int16Layer};
 use super::super::expr::{Expr, Source};
 use super::super::passes::{Pass, VisibleKeys};
 use super::super::segment::{Coord, Eval, Factor, PublicColumn, log2_ceil};
@@ -170,9 +170,9 @@ pub(super) fn build(
     let u = latents.as_deref().unwrap_or(u);
     let width = layer.attention_inputs(model);
     let values = model.value_norm_shape();
-    let q = Projection::with_registered_bias(builder, context, width, Bias::Q, layer.q_bias)
+    let q = Projection::with_registered_bias(builder, context, width, Bias::Q, &layer.q_bias)
         .project_all(builder, "q", &u[pass.blocks.start - keys.blocks.start..]);
-    let k = Projection::with_registered_bias(builder, context, width, Bias::K, layer.k_bias)
+    let k = Projection::with_registered_bias(builder, context, width, Bias::K, &layer.k_bias)
         .project_all(builder, "k", u);
     let mut v = Projection::new(builder, width, values.blocks, &layer.features.v_bias)
         .project_all(builder, "v", u);
@@ -395,7 +395,7 @@ struct QueryBlock<'a> {
 fn add_softmax(
     builder: &mut Builder,
     context: &Context<'_>,
-    layer: &LayerParams<'_>,
+    layer: &Int16Layer,
     shape: &AttentionShape,
     masks: &mut MaskCache,
     block: QueryBlock<'_>,

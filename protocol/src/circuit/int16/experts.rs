@@ -10,7 +10,7 @@
 //! one down projection.
 
 use super::super::builder::Builder;
-use super::super::descriptor::{FeatureMatrix, LayerParams};
+use super::super::descriptor::{FeatureMatrix, Int16Layer};
 use super::super::expr::Expr;
 use super::super::segment::{Eval, Factor, log2_ceil};
 use super::super::shape::{Blocks, Logical, join, kappa, rho};
@@ -224,7 +224,7 @@ fn clamp(builder: &mut Builder, name: &str, up: u32, [min, max]: [i16; 2], log_s
 /// bits would wrap mod p, so the fraction multiplies a coarser copy of the activation.
 fn weighted_product(
     builder: &mut Builder,
-    layer: &LayerParams<'_>,
+    layer: &Int16Layer,
     name: &str,
     gate: u32,
     up: u32,
@@ -271,7 +271,7 @@ fn weighted_product(
 }
 
 /// Returns the table of the activation and its coarse copy.
-fn activation_table(builder: &mut Builder, layer: &LayerParams<'_>) -> usize {
+fn activation_table(builder: &mut Builder, layer: &Int16Layer) -> usize {
     let offset = WINDOW.0;
     builder.table(
         "activation.experts",
@@ -279,7 +279,7 @@ fn activation_table(builder: &mut Builder, layer: &LayerParams<'_>) -> usize {
         16,
         RowIndex::First { offset },
         || {
-            let values = layer.activation;
+            let values = &layer.activation;
             let coarse = values.iter().copied().map(coarse_activation).collect();
             vec![
                 TableColumn::Identity { offset },

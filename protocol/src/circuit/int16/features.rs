@@ -2,8 +2,7 @@
 
 use super::super::builder::{Builder, Window};
 use super::super::descriptor::{
-    Bias, DecoderFlags, Experts, FeatureMatrix, Int16Model, LayerFeatures, LayerParams, Slice,
-    SoftCap,
+    Bias, Experts, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, Slice, SoftCap,
 };
 use super::super::encode::MAX_CHANNELS;
 use super::super::expr::Expr;
@@ -18,19 +17,15 @@ use super::{
 use std::collections::BTreeSet;
 
 /// Checks the ranges of a layer's features, and that they suit the model.
-pub(super) fn check(
-    model: &Int16Model,
-    flags: DecoderFlags,
-    layer: &LayerParams<'_>,
-) -> Result<(), &'static str> {
-    if layer.malformed_words != 0 {
-        return Err("the activation table has the wrong length, or malformed features follow it");
-    }
+pub(super) fn check(model: &Int16Model, layer: &Int16Layer) -> Result<(), &'static str> {
     let features = &layer.features;
     if *features == LayerFeatures::default() {
         return Ok(());
     }
-    if !flags.has_one_witness {
+    if LayerFeatures::from_words(&features.to_words()).as_ref() != Some(features) {
+        return Err("the layer's features have no encoding");
+    }
+    if !model.has_one_witness() {
         return Err("layer features need registration format 3 or hidden weights");
     }
     if features.stream_shift > LayerFeatures::MAX_STREAM_SHIFT {
@@ -56,15 +51,15 @@ pub(super) fn check(
         return Err("the shift after a branch's norm is outside its range");
     }
     check_vectors(model, features)?;
-    check_slice(model, flags, features)?;
+    check_slice(model, features)?;
     delta::check(model, features)?;
     output_gate::check(model, layer)?;
     latents::check(model, features)?;
     sigmoid::check(model, features)?;
     dense_block::check(model, features)?;
-    features.experts.map_or(Ok(()), |experts| {
-        check_experts(model, flags, layer, experts)
-    })
+    features
+        .experts
+        .map_or(Ok(()), |experts| check_experts(model, layer, experts))
 }
 
 /// Checks the sinks and the biases that the descriptor lists.
@@ -107,11 +102,7 @@ pub(super) fn is_valid_inner_width(model: &Int16Model, inner: u32) -> bool {
         && Blocks::of(inner).count <= MAX_BLOCKS
 }
 
-fn check_slice(
-    model: &Int16Model,
-    flags: DecoderFlags,
-    features: &LayerFeatures,
-) -> Result<(), &'static str> {
+fn check_slice(model: &Int16Model, features: &LayerFeatures) -> Result<(), &'static str> {
     let has_unused_features = match features.slice {
         None => return Ok(()),
         Some(Slice::Attention) => features.experts.is_some(),
@@ -128,7 +119,7 @@ fn check_slice(
     if has_unused_features {
         return Err("a slice has a feature of the block that it lacks");
     }
-    if features.post_norms.is_some() || flags.hidden_biases != 0 {
+    if features.post_norms.is_some() || model.hidden_biases != 0 {
         return Err("layers with post-norms or hidden biases cannot be sliced");
     }
     Ok(())
@@ -150,8 +141,7 @@ const fn has_attention_features(features: &LayerFeatures) -> bool {
 /// Runs the checks that concern several layers.
 pub(super) fn check_across_layers(
     model: &Int16Model,
-    flags: DecoderFlags,
-    layers: &[LayerParams<'_>],
+    layers: &[&Int16Layer],
 ) -> Result<(), &'static str> {
     let follows_slice = |index: usize| {
         index > 0
@@ -163,7 +153,7 @@ pub(super) fn check_across_layers(
     if (0..layers.len()).any(|index| layers[index].shares_norm() && !follows_slice(index)) {
         return Err("a slice shares its norm, but does not follow a feed-forward slice");
     }
-    let has_head_biases = !model.head.bias.is_empty() || flags.hides(Bias::Head);
+    let has_head_biases = !model.head.bias.is_empty() || model.hides(Bias::Head);
     let mut caps = layers.iter().map(|layer| layer.features.logit_cap);
     let last_cap = caps.next_back().flatten();
     if caps.any(|cap| cap.is_some())
@@ -177,10 +167,7 @@ pub(super) fn check_across_layers(
 
 /// Checks that the suppressed tokens have one encoding, leave a token to choose, and have no biases,
 /// which would move their logits out of the head's range.
-fn check_suppressed_tokens(
-    model: &Int16Model,
-    layers: &[LayerParams<'_>],
-) -> Result<(), &'static str> {
+fn check_suppressed_tokens(model: &Int16Model, layers: &[&Int16Layer]) -> Result<(), &'static str> {
     let mut lists = layers.iter().map(|layer| &layer.features.suppressed_tokens);
     let ids = lists.next_back().map_or(&[][..], Vec::as_slice);
     if lists.any(|list| !list.is_empty()) {
@@ -201,10 +188,7 @@ fn check_suppressed_tokens(
 
 /// Limits the number of distinct sets of rotary frequencies, because the verifier computes a table
 /// over all positions for each.
-fn check_frequency_sets(
-    model: &Int16Model,
-    layers: &[LayerParams<'_>],
-) -> Result<(), &'static str> {
+fn check_frequency_sets(model: &Int16Model, layers: &[&Int16Layer]) -> Result<(), &'static str> {
     let sets: BTreeSet<&[u64]> = layers
         .iter()
         .filter(|layer| layer.has_attention())
@@ -219,8 +203,7 @@ fn check_frequency_sets(
 
 fn check_experts(
     model: &Int16Model,
-    flags: DecoderFlags,
-    layer: &LayerParams<'_>,
+    layer: &Int16Layer,
     experts: Experts,
 ) -> Result<(), &'static str> {
     if !(2..=Experts::MAX_COUNT).contains(&experts.count)
@@ -233,8 +216,8 @@ fn check_experts(
     }
     let has_biases = !layer.gate_bias.is_empty()
         || !layer.down.bias.is_empty()
-        || flags.hides(Bias::Gate)
-        || flags.hides(Bias::Down);
+        || model.hides(Bias::Gate)
+        || model.hides(Bias::Down);
     if layer.gated.is_none() || has_biases {
         return Err("experts must be gated and cannot share biases");
     }
@@ -263,14 +246,14 @@ pub(super) struct DeclaredMatrix {
 
 /// A layer, with the matrices of its features.
 pub(super) struct DeclaredLayer<'a> {
-    pub spec: &'a LayerParams<'a>,
+    pub spec: &'a Int16Layer,
     matrices: Vec<DeclaredMatrix>,
 }
 
 impl<'a> DeclaredLayer<'a> {
     /// Declares the matrices. Call it before any projection is declared, so that they precede the
     /// matrices of hidden biases.
-    pub fn new(builder: &mut Builder, model: &Int16Model, spec: &'a LayerParams<'a>) -> Self {
+    pub fn new(builder: &mut Builder, model: &Int16Model, spec: &'a Int16Layer) -> Self {
         let mut matrices = Vec::new();
         for (kind, shape) in spec.feature_matrices(model) {
             let blocks = spec.feature_blocks(model, kind, shape.outputs);

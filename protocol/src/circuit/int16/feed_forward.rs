@@ -3,7 +3,7 @@
 //! projection.
 
 use super::super::builder::Builder;
-use super::super::descriptor::{Bias, LayerParams};
+use super::super::descriptor::{Bias, Int16Layer};
 use super::super::expr::Expr;
 use super::super::segment::Factor;
 use super::super::shape::{Blocks, Logical};
@@ -23,15 +23,15 @@ const PRODUCT_LOG: usize = 30;
 pub(super) fn build(
     builder: &mut Builder,
     context: &Context<'_>,
-    layer: &LayerParams<'_>,
+    layer: &Int16Layer,
     u: &[Factor],
 ) -> Vec<BranchInput> {
     let width = context.model.width as usize;
     let blocks = Blocks::of(layer.inner_width(context.model) as usize);
-    let gate = if context.flags.hides(Bias::Gate) {
+    let gate = if context.model.hides(Bias::Gate) {
         Projection::with_registered_bias(builder, context, width, Bias::Gate, &[])
     } else {
-        Projection::new(builder, width, blocks, layer.gate_bias)
+        Projection::new(builder, width, blocks, &layer.gate_bias)
     };
     let up = (layer.gated).map(|_| Projection::new(builder, width, blocks, &[]));
     from_projections(builder, context, layer, gate, up, u)
@@ -41,7 +41,7 @@ pub(super) fn build(
 pub(super) fn from_projections(
     builder: &mut Builder,
     context: &Context<'_>,
-    layer: &LayerParams<'_>,
+    layer: &Int16Layer,
     mut gate: Projection,
     up: Option<Projection>,
     u: &[Factor],
@@ -102,9 +102,9 @@ pub(super) fn claim_limbs(
 
 /// Returns the columns of the activation table: the gate's output, and the activation or, in an
 /// ungated block, its two limbs.
-pub(super) fn activation_columns(layer: &LayerParams<'_>) -> Vec<TableColumn> {
+pub(super) fn activation_columns(layer: &Int16Layer) -> Vec<TableColumn> {
     let gate = TableColumn::Identity { offset: -(1 << 15) };
-    let values = layer.activation;
+    let values = &layer.activation;
     let function = |values| TableColumn::Function(Arc::new(values));
     if layer.gated.is_some() {
         return vec![gate, function(values.to_vec())];

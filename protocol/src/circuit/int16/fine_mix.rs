@@ -12,7 +12,6 @@ use super::mix::SUM_WINDOW;
 use super::softmax::{FINE_BITS, MASS_LOG};
 
 /// Number of bits of the carry's low limb. Its high limb has [`FINE_BITS`].
-#[doc(hidden)]
 pub const CARRY_LOW_BITS: usize = MASS_LOG;
 /// The unit of a coarse value.
 const UNIT: i64 = 1 << FINE_BITS;

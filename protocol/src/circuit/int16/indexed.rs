@@ -5,7 +5,7 @@
 //! `verifier::continued::histogram` proves those claims from the indices.
 
 use super::super::continued::{PAGE_LOG, PAGE_TOKENS, Text};
-use super::super::descriptor::{Int16Layer, Int16Model, LayerParams};
+use super::super::descriptor::{Int16Layer, Int16Model};
 use super::super::input::TokenBlocks;
 use super::super::segment::{Circuit, Coord, Eval, log2_ceil};
 use super::softmax::{EXP_LOG, Mass, OVER_LOG};
@@ -52,13 +52,13 @@ pub(crate) fn has_enough_scores(model: &Int16Model, text: Text<'_>) -> bool {
 /// Returns a number of scores from which every layer with attention is indexed, if there is one.
 pub(crate) fn all_indexed_from(model: &Int16Model) -> Option<u64> {
     let scores = min_scores(model);
-    let mut layers = model.layers.iter().map(Int16Layer::unpack);
+    let mut layers = model.layers.iter();
     let are_all = layers.all(|layer| !layer.has_attention() || is_indexed(model, &layer, scores));
     are_all.then_some(scores)
 }
 
 /// Returns whether a layer of such a link is indexed, if it has this many scores.
-pub(super) fn is_indexed(model: &Int16Model, layer: &LayerParams<'_>, scores: u64) -> bool {
+pub(super) fn is_indexed(model: &Int16Model, layer: &Int16Layer, scores: u64) -> bool {
     layer.score_shift >= MIN_SHIFT && scores >= min_scores(model)
 }
 
@@ -160,7 +160,7 @@ impl IndexedScores {
             }));
         }
         Ok(Some(Self {
-            mass: Mass::of_attention(&layer.features()),
+            mass: Mass::of_attention(&layer.features),
             max_index_log: max_index_log(layer.score_shift),
             trees,
         }))

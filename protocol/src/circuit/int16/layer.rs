@@ -2,7 +2,7 @@
 //! the boundaries, the pass's token blocks are numbered from 0.
 
 use super::super::builder::Builder;
-use super::super::descriptor::{Bias, DeltaRule, FeatureMatrix, LayerParams};
+use super::super::descriptor::{Bias, DeltaRule, FeatureMatrix, Int16Layer};
 use super::super::expr::Expr;
 use super::super::passes::Pass;
 use super::super::segment::Factor;
@@ -25,12 +25,7 @@ struct Layer<'a> {
     received: Vec<Received>,
 }
 
-pub(super) fn build(
-    builder: &mut Builder,
-    context: &Context<'_>,
-    spec: &LayerParams<'_>,
-    pass: &Pass,
-) {
+pub(super) fn build(builder: &mut Builder, context: &Context<'_>, spec: &Int16Layer, pass: &Pass) {
     let layer = Layer {
         context,
         pass,
@@ -128,7 +123,7 @@ impl Layer<'_> {
             Projection::with_registered_bias(builder, context, inputs, Bias::O, &spec.o.bias);
         let post_norm = spec.features.post_norms.map(|norms| norms[0]);
         let gains = declared.matrix(FeatureMatrix::OGain);
-        let output = BranchOutput::new(builder, context, spec.o, matrix, post_norm, gains);
+        let output = BranchOutput::new(builder, context, &spec.o, matrix, post_norm, gains);
         let add = |(t, v): (usize, &BranchInput)| {
             let x = self.shifted_stream(builder, t);
             output.add(builder, context, "attn", t, &x, v)
@@ -143,10 +138,10 @@ impl Layer<'_> {
         } = self;
         let u = self.claim_norms(builder, self.pass.blocks.clone());
         let gated = delta::build(builder, context, declared, rule, &u);
-        let spec = declared.spec.o;
+        let spec = &declared.spec.o;
         let matrix =
             (declared.projection(FeatureMatrix::DeltaOutput)).with_bias(builder, &spec.bias);
-        let output = BranchOutput::new(builder, context, spec, matrix, None, None);
+        let output = BranchOutput::new(builder, context, &spec, matrix, None, None);
         let add = |(t, v): (usize, &BranchInput)| {
             let x = self.shifted_stream(builder, t);
             output.add(builder, context, "attn", t, &x, v)
@@ -174,7 +169,7 @@ impl Layer<'_> {
             Projection::with_registered_bias(builder, context, inputs, Bias::Down, &spec.down.bias);
         let post_norm = spec.features.post_norms.map(|norms| norms[1]);
         let gains = declared.matrix(FeatureMatrix::DownGain);
-        let output = BranchOutput::new(builder, context, spec.down, matrix, post_norm, gains);
+        let output = BranchOutput::new(builder, context, &spec.down, matrix, post_norm, gains);
         let dense = DenseBranch::new(builder, context, declared, claims);
         for (t, (x, v)) in x.iter().zip(&down_inputs).enumerate() {
             let x = match dense.as_ref().zip(output.post_norm.as_ref()) {

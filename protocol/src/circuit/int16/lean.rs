@@ -34,7 +34,6 @@ pub enum LayerForm {
     Lean,
     /// The lean gate, and one cell for each score of a layer that has enough of them. Only a link of
     /// a continued proof has such [scores](super::indexed).
-    #[doc(hidden)]
     Indexed,
 }
 

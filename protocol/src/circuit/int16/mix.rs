@@ -5,7 +5,7 @@
 //! congruent mod p. The sum plus the rounding constant reaches neither, so the mix is unique.
 
 use super::super::builder::{Builder, Window};
-use super::super::descriptor::LayerParams;
+use super::super::descriptor::Int16Layer;
 use super::super::expr::Expr;
 use super::residual::byte_pair_table;
 use super::softmax::MASS_LOG;
@@ -26,7 +26,7 @@ pub(super) struct MixFormat {
 }
 
 impl MixFormat {
-    pub fn new(layer: &LayerParams<'_>) -> Self {
+    pub fn new(layer: &Int16Layer) -> Self {
         Self {
             shift: layer.features.mix_shift().into(),
             // Behind an output gate, `o` reads other limbs.

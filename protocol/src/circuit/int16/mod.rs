@@ -9,7 +9,6 @@
 mod attention;
 mod boundary;
 mod branch;
-#[doc(hidden)]
 pub mod delta;
 mod dense_block;
 mod embed;
@@ -19,7 +18,6 @@ mod feed_forward;
 mod fine_mix;
 mod head;
 mod hidden_text;
-#[doc(hidden)]
 pub mod indexed;
 mod latents;
 mod layer;
@@ -59,7 +57,6 @@ pub use scale::{EXACT, INDEX, SIGMA, reciprocals};
 pub use sigmoid::SigmoidTable;
 pub use soft_cap::{CAPPED_LOGIT_BOUND, CappedScore, ScoreCapTable};
 pub use softmax::{EXP_LOG, MASS_LOG, OVER_LOG};
-#[doc(hidden)]
 pub use {
     fine_mix::CARRY_LOW_BITS,
     indexed::{IndexedScores, MASKED_INDEX, ScoreTree},
@@ -69,9 +66,7 @@ pub use {
 use super::attention::ExpTables;
 use super::builder::{BuildError, Builder, Window};
 use super::continued::Text;
-use super::descriptor::{
-    Bias, DecoderFlags, Int16Layer, Int16Model, LayerParams, ResidualProjection,
-};
+use super::descriptor::{Bias, Int16Layer, Int16Model, ResidualProjection};
 use super::expr::Expr;
 use super::input::{PublicInput, TokenBlocks};
 use super::lists::MaskStorage;
@@ -154,7 +149,6 @@ impl Limbs {
 /// The inputs that all steps of building a segment share.
 struct Context<'a> {
     model: &'a Int16Model,
-    flags: DecoderFlags,
     /// Except in a link, a layer may depend on the text only as `reuse.rs` describes.
     text: Text<'a>,
     tables: &'a ExpTables,
@@ -214,14 +208,13 @@ pub(super) fn build_with_form(
     let segments = Segments::of_layers(model.layers.len(), input.tokens());
     let pass = segments.pass(index);
     let layer = pass.as_ref().and_then(|pass| model.layers.get(pass.layer));
-    let layer = layer.map(Int16Layer::unpack);
-    let flags = model.flags();
+    let layer = layer;
     // Only this segment's layer is validated. A caller that builds all segments thereby validates
     // all layers.
-    check_sizes(model, flags)
+    check_sizes(model)
         .and_then(|()| match &layer {
-            Some(layer) => check_layer(model, flags, layer),
-            None => features::check_across_layers(model, flags, &unpack_layers(model)),
+            Some(layer) => check_layer(model, layer),
+            None => features::check_across_layers(model, &unpack_layers(model)),
         })
         .and_then(|()| check_sampling())
         .and_then(|()| {
@@ -257,12 +250,11 @@ pub(super) fn build_with_form(
     } else {
         Builder::new(&name, input.tokens(), tokens.log)
     };
-    builder.hidden_weights = flags.has_one_witness;
+    builder.hidden_weights = model.has_one_witness();
     builder.circuit().tile_k_log = usize::from(model.tile_k_log);
     builder.circuit().tile_n_log = usize::from(model.tile_n_log);
     let context = Context {
         model,
-        flags,
         text,
         tables,
         tokens,
@@ -303,21 +295,20 @@ fn claim_input(builder: &mut Builder, name: &str, u: &Logical) -> Factor {
 /// # Errors
 /// A description of the first problem found.
 pub fn dimensions(model: &Int16Model) -> Result<(), &'static str> {
-    let flags = model.flags();
-    check_sizes(model, flags)?;
+    check_sizes(model)?;
     let layers = unpack_layers(model);
-    features::check_across_layers(model, flags, &layers)?;
+    features::check_across_layers(model, &layers)?;
     layers
         .iter()
-        .try_for_each(|layer| check_layer(model, flags, layer))
+        .try_for_each(|layer| check_layer(model, layer))
 }
 
-fn unpack_layers(model: &Int16Model) -> Vec<LayerParams<'_>> {
-    model.layers.iter().map(Int16Layer::unpack).collect()
+fn unpack_layers(model: &Int16Model) -> Vec<&Int16Layer> {
+    model.layers.iter().collect()
 }
 
 /// Checks the dimensions that apply to the whole model.
-fn check_sizes(model: &Int16Model, flags: DecoderFlags) -> Result<(), &'static str> {
+fn check_sizes(model: &Int16Model) -> Result<(), &'static str> {
     let axes = [
         model.width,
         model.heads,
@@ -402,9 +393,9 @@ fn check_sizes(model: &Int16Model, flags: DecoderFlags) -> Result<(), &'static s
              squares at this width",
         );
     }
-    if flags.hidden_biases != 0
+    if model.hidden_biases != 0
         && (!model.hidden_weights
-            || flags.hidden_biases >> Bias::ALL.len() != 0
+            || model.hidden_biases >> Bias::ALL.len() != 0
             || model.has_public_biases())
     {
         return Err(
@@ -427,30 +418,26 @@ fn biases_are_valid(bias: &[i32], channels: u32) -> bool {
 }
 
 /// Checks the shifts and vectors of one layer.
-fn check_layer(
-    model: &Int16Model,
-    flags: DecoderFlags,
-    layer: &LayerParams<'_>,
-) -> Result<(), &'static str> {
+fn check_layer(model: &Int16Model, layer: &Int16Layer) -> Result<(), &'static str> {
     let [queries, keys] =
         [model.heads, model.kv_heads].map(|heads| heads.saturating_mul(model.head_dim));
     let projection_is_valid = |w: &ResidualProjection| {
         residual::is_supported(StreamBits(model.stream_log), w)
             && biases_are_valid(&w.bias, model.width)
     };
-    let vectors_are_valid = biases_are_valid(layer.q_bias, queries)
-        && biases_are_valid(layer.k_bias, keys)
-        && biases_are_valid(layer.gate_bias, layer.inner_width(model));
+    let vectors_are_valid = biases_are_valid(&layer.q_bias, queries)
+        && biases_are_valid(&layer.k_bias, keys)
+        && biases_are_valid(&layer.gate_bias, layer.inner_width(model));
     let shifts_are_valid = layer.gated.is_none_or(|s| (1..=14).contains(&s))
         && (1..=softmax::MAX_SCORE_SHIFT).contains(&layer.score_shift);
-    let is_valid = projection_is_valid(layer.o)
-        && projection_is_valid(layer.down)
+    let is_valid = projection_is_valid(&layer.o)
+        && projection_is_valid(&layer.down)
         && (layer.o.low == 8 || layer.features.mix_fraction != 0 || layer.has_output_gate())
         && vectors_are_valid
-        && is_valid_activation(layer.activation)
+        && is_valid_activation(&layer.activation)
         && shifts_are_valid;
     if is_valid {
-        features::check(model, flags, layer)
+        features::check(model, layer)
     } else {
         Err("a shift is outside its range, or a vector has the wrong length")
     }

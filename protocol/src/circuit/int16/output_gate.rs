@@ -5,7 +5,7 @@
 //! projection. A slice with an output gate has no such block, so it lends its table and its names.
 
 use super::super::builder::Builder;
-use super::super::descriptor::{FeatureMatrix, Int16Model, LayerParams, Slice};
+use super::super::descriptor::{FeatureMatrix, Int16Layer, Int16Model, Slice};
 use super::super::expr::Expr;
 use super::super::segment::Factor;
 use super::super::shape::Blocks;
@@ -16,7 +16,7 @@ use super::projection::{Projection, ProjectionInput};
 use super::residual::BranchInput;
 
 /// Checks that a layer can have its output gate, if it has one.
-pub(super) fn check(model: &Int16Model, layer: &LayerParams<'_>) -> Result<(), &'static str> {
+pub(super) fn check(model: &Int16Model, layer: &Int16Layer) -> Result<(), &'static str> {
     let features = &layer.features;
     if features.output_gate && features.slice != Some(Slice::Attention) {
         return Err("only an attention slice can have a gate on its output");

@@ -78,8 +78,7 @@ impl Projection {
         public_bias: &[i32],
     ) -> Self {
         let model = context.model;
-        let hidden = context
-            .flags
+        let hidden = model
             .hides(bias)
             .then(|| model.bias_sides(bias))
             .map(|(k, log_size)| (builder.last_matrix(k, log_size), log2_ceil(k)));

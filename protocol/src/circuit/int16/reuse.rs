@@ -5,7 +5,7 @@
 
 use super::super::attention::ExpTables;
 use super::super::continued::Text;
-use super::super::descriptor::{Int16Layer, Int16Model};
+use super::super::descriptor::Int16Model;
 use super::super::input::{PublicInput, TokenBlocks};
 use super::super::segment::{Circuit, PublicColumn};
 use super::super::short_block::{Axes, ShortBlock, ShortTables};
@@ -56,7 +56,6 @@ impl TextValues {
         let mut rotations = Vec::new();
         for layer in model.layers[layers]
             .iter()
-            .map(Int16Layer::unpack)
             .filter(|layer| model.rotates() && layer.has_attention())
         {
             let blocks = tables.rope_cache.get_or_compute(

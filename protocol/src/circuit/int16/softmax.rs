@@ -22,7 +22,6 @@ use std::sync::Arc;
 /// log2 of the total to which a row of attention weights is normalised.
 pub const MASS_LOG: usize = 15;
 /// Number of further bits in the weights of fine attention.
-#[doc(hidden)]
 pub const FINE_BITS: usize = 5;
 /// log2 of the number of rows of the exponential table, `E(i) = round(2^15 e^(-i / 1024))`. E
 /// reaches zero well before the last row.
@@ -40,7 +39,6 @@ const TAG_FINE_EXP: u32 = 455;
 const TAG_OVERFLOW: u32 = 400;
 
 /// The total to which a softmax normalises the weights of a row.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mass {
     /// 2^15, which routers have too.

@@ -85,10 +85,12 @@ fn model_with_shape(shape: Dimensions, is_gpt2: bool) -> Int16Model {
         activation: (0..1 << 16).map(|y| (y - (1 << 15)).max(0)).collect(),
         gated: (!is_gpt2).then_some(6),
         down: residual(9),
+        features: Default::default(),
     };
     Int16Model {
         hidden_weights: false,
         hidden_biases: 0,
+        one_witness: false,
         name: String::new(),
         vocab,
         positions: 1024,

@@ -11,7 +11,6 @@ use crate::circuit::decoding::can_adjust;
 use crate::circuit::descriptor::{Descriptor, Int16Model};
 use crate::circuit::padded::{Class, Padded, announced_class};
 use crate::verifier::registered::Registered;
-use crate::verifier::registration::Registration;
 
 /// The reason why token lists cannot be stated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -80,31 +79,30 @@ pub enum ListsError {
 /// # Errors
 /// [`ListsError::Model`], [`ListsError::HiddenWeights`] or [`ListsError::Contract`].
 pub fn check_model(model: &Registered) -> Result<(), ListsError> {
-    check_registration(&model.into(), false)
+    check_registration(model, false)
 }
 
 /// Returns whether proofs of this registration may have token lists of format 4, and so any
 /// [`Decoding`](crate::circuit::decoding::Decoding).
 #[must_use]
 pub fn supports_decoding(model: &Registered) -> bool {
-    check_registration(&model.into(), true).is_ok()
-        && model.descriptor.int16().is_some_and(can_adjust)
+    check_registration(model, true).is_ok() && model.descriptor.int16().is_some_and(can_adjust)
 }
 
 /// Checks that proofs of this registration may have token lists, also of format 4 if it is needed.
 pub(crate) fn check_registration(
-    model: &Registration<'_>,
+    model: &Registered,
     needs_format_4: bool,
 ) -> Result<(), ListsError> {
-    if model.epoch().is_some() {
+    if model.epoch.is_some() {
         return Err(ListsError::HiddenWeights);
     }
-    check_descriptor(model.descriptor())?;
-    if model.tables().is_some() {
+    check_descriptor(&model.descriptor)?;
+    if model.tables.is_some() {
         return Err(ListsError::Contract);
     }
     // The verifiers of earlier formats would hold four bytes for each masked or bounded logit.
-    if needs_format_4 && model.groups().len() < 2 {
+    if needs_format_4 && model.groups().count() < 2 {
         return Err(ListsError::NoGroups);
     }
     Ok(())

@@ -21,18 +21,14 @@ mod mass;
 mod nucleus;
 mod truncation;
 
-#[doc(hidden)]
 pub use bounds::{BoundedRows, BoundedToken, LogitBounds, max_candidates};
 pub use check::{ListsError, check, check_choices, check_descriptor, check_model};
 pub(crate) use check::{check_registration, check_text_choices};
-#[doc(hidden)]
 pub use check::{check_text, supports_decoding};
-#[doc(hidden)]
 pub use encoding::{DECODING_FORMAT, GROWING_FORMAT, format, has_bounds};
 pub use encoding::{MAX_OUTPUT_VALUES, decode, encode, has_masks};
 pub(super) use encoding::{from_pair, to_pair};
 pub(crate) use mask::MaskStorage;
-#[doc(hidden)]
 pub use mask::{MAX_LONG_MASK_VALUES, MAX_LONG_MASKED_TOKENS};
 pub use mask::{MAX_MASK_VALUES, MAX_MASKED_LOGITS, MAX_MASKED_TOKENS, MaskEncoder, TokenMask};
 pub use mass::{MASS_GAP_LOGS, MASS_LIMB_LOG, MassTable, check_logprobs};
@@ -213,7 +209,6 @@ pub struct SequenceLists {
     pub masks: Vec<TokenMask>,
     /// The decoding and the candidates of an answer in bounded rows, which has no `truncation` or
     /// `choices` either.
-    #[doc(hidden)]
     pub bounded: Option<BoundedRows>,
 }
 
@@ -252,7 +247,6 @@ impl SequenceLists {
     }
 
     /// Returns the decoding that these lists state for a sequence with this sampling.
-    #[doc(hidden)]
     #[must_use]
     pub fn decoding(&self, sampling: Option<Sampling>) -> Decoding {
         match &self.bounded {
@@ -263,7 +257,6 @@ impl SequenceLists {
 
     /// Returns whether these lists, without masks, are of the kind that measuring a part of an answer
     /// with this decoding gives.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_form_of(&self, decoding: &Decoding, is_masked: bool) -> bool {
         let stated = self.decoding(decoding.sampling());
@@ -275,7 +268,6 @@ impl SequenceLists {
     }
 
     /// Appends the lists of the tokens from index `first` on, which `part` counts from 0.
-    #[doc(hidden)]
     pub fn append(&mut self, part: Self, first: usize) {
         let choices = part.choices.into_iter();
         let renumbered = choices.map(|(index, list)| (first as u32 + index, list));
@@ -341,7 +333,6 @@ pub struct HeadRow {
     pub mask: Option<TokenMask>,
     /// The key to the row's [bounds](LogitBounds), if it has any. Its list then has the candidates,
     /// and its mask and noise are part of the bounds.
-    #[doc(hidden)]
     pub bounded: Option<BoundedToken>,
 }
 

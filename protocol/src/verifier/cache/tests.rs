@@ -3,7 +3,6 @@
 use super::*;
 use crate::circuit::segment::PublicColumn;
 use crate::circuit::{PublicInput, Sequence};
-use crate::verifier::groups::ProofLayout;
 use crate::verifier::registered::Registered;
 use crate::verifier::{Rejection, VerifyOptions, verify};
 
@@ -44,12 +43,12 @@ fn layer_circuits(
         sequences: rows.iter().map(|&rows| Sequence::greedy(rows, 1)).collect(),
         output: Vec::new(),
     };
-    let spans: Vec<_> = ProofLayout::new(model, &input).spans().collect();
+    let spans: Vec<_> = model.layout(input.tokens()).spans().collect();
     let statement = LazyStatement::for_registered_suite(model, input, model.default_mode() as u8);
     let statement = statement.unwrap().with_cache(cache);
     let layers = spans[1..spans.len() - 1].iter();
     layers
-        .map(|span| statement.cached_span(&model.into(), span).unwrap())
+        .map(|span| statement.cached_span(model, span).unwrap())
         .collect()
 }
 

@@ -10,7 +10,7 @@ use crate::verifier::aggregate::{Accepted, require_security, verify_parts};
 use crate::verifier::bytes::Reader;
 use crate::verifier::cache::VerifierCache;
 use crate::verifier::error::VerifyError;
-use crate::verifier::registration::Registration;
+use crate::verifier::registered::Registered;
 use crate::verifier::score::CompletionScore;
 use crate::verifier::seed::open_statement_with;
 use crate::verifier::soundness;
@@ -40,7 +40,7 @@ pub struct VerifiedLink {
 /// # Soundness
 /// `parent` must come from a verified link, or from a source that the caller trusts.
 pub fn check_link(
-    model: &Registration<'_>,
+    model: &Registered,
     header: &LinkHeader,
     reader: &mut Reader<'_>,
     parent: Option<&Checkpoint>,
@@ -93,7 +93,7 @@ struct Chain {
 
 /// Verifies a continued proof. Its first link may name one of `checkpoints`.
 pub(in crate::verifier) fn verify_chain(
-    model: &Registration<'_>,
+    model: &Registered,
     proof: &[u8],
     checkpoints: &[Checkpoint],
     allows_masks: bool,
@@ -198,11 +198,11 @@ fn check_position(chain: Option<&Chain>, text: Text<'_>) -> Result<(), VerifyErr
 /// Adds what a verified link says about its checked tokens to the score of those before them.
 fn extend(
     earlier: Option<CompletionScore>,
-    model: &Registration<'_>,
+    model: &Registered,
     input: &PublicInput,
 ) -> Result<CompletionScore, VerifyError> {
     // Each link's lists are read on their own, because their form decides what its head has proved.
-    let own = CompletionScore::claimed(model.descriptor, input)?.pop();
+    let own = CompletionScore::claimed(&model.descriptor, input)?.pop();
     let own = own.ok_or_else(|| broken("a continued proof has exactly one sequence"))?;
     match earlier {
         None => Ok(own),

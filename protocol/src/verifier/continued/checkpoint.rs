@@ -38,7 +38,6 @@ pub struct Checkpoint {
 impl Checkpoint {
     /// Creates the checkpoint that a prover claims. Only a hybrid's has a prompt slot. No proof has
     /// lowered its security level.
-    #[doc(hidden)]
     #[must_use]
     pub fn claimed(
         model_id: Digest,
@@ -95,28 +94,24 @@ impl Checkpoint {
     }
 
     /// Returns the root of each layer group's state. That of a group without a state is zero.
-    #[doc(hidden)]
     #[must_use]
     pub fn state_roots(&self) -> &[Digest] {
         &self.state_roots
     }
 
     /// Returns the position of a hybrid's first slot.
-    #[doc(hidden)]
     #[must_use]
     pub const fn prompt_slot(&self) -> Option<usize> {
         self.prompt_slot
     }
 
     /// Returns the positions at which a hybrid's checkpoint holds the recurrent states.
-    #[doc(hidden)]
     #[must_use]
     pub fn slots(&self) -> Option<[usize; 2]> {
         Some([self.prompt_slot?, delta::end_slot(self.ids.len())])
     }
 
     /// Returns whether a prompt slot, if there is one, starts a chunk within the text.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_valid_slots(&self) -> bool {
         self.slots()

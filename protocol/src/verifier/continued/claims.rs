@@ -16,7 +16,7 @@ use crate::transcript::{Digest, Machine, Transcript};
 use crate::verifier::error::VerifyError;
 use crate::verifier::opening::{Claim, Form, MAX_ROWS, OracleClaim, OracleClaimOn, OracleShape};
 use crate::verifier::points::coordinates;
-use crate::verifier::registration::Registration;
+use crate::verifier::registered::Registered;
 use crate::verifier::statement::StatementView;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -50,12 +50,11 @@ impl StateOracle {
     /// statement is a link's and the span has a state. The span's circuit must exist.
     #[must_use]
     pub fn of_span(
-        model: &Registration<'_>,
+        model: &Registered,
         statement: &impl StatementView,
         span: Range<usize>,
     ) -> Vec<Self> {
-        let mut groups = model.groups.iter();
-        let group = groups.position(|group| group.segments.contains(&span.start));
+        let group = model.groups().group_of(span.start);
         let (Some(link), Some(decoder), Some(group)) =
             (statement.link(), model.descriptor.int16(), group)
         else {
@@ -107,7 +106,7 @@ impl StateOracle {
 /// machine must not record gates, because this makes second hints of the columns.
 pub fn state_claims<M: Machine>(
     transcript: &mut Transcript<M>,
-    model: &Registration<'_>,
+    model: &Registered,
     statement: &impl StatementView,
     span: Range<usize>,
     circuit: &Circuit,
@@ -122,8 +121,8 @@ pub fn state_claims<M: Machine>(
     let parent = statement.link().and_then(|link| link.parent());
     let parent_end = parent.map(|parent| end_slot(parent.ids().len()));
     let mut columns = StateColumns::new(circuit, columns);
-    let of_layer = |&layer: &usize| match decoder.layers[layer].features().delta_rule {
-        Some(rule) => columns.take_slots(&rule, text, parent_end),
+    let of_layer = |&layer: &usize| match &decoder.layers[layer].features.delta_rule {
+        Some(rule) => columns.take_slots(rule, text, parent_end),
         None => columns.take_pages(StateLayout::new(decoder), text),
     };
     let layers: Vec<LayerBlocks> = first

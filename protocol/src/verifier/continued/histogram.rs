@@ -21,7 +21,7 @@ use crate::verifier::plan::{ColumnClaims, LinearGroup};
 use crate::verifier::points::Points;
 use crate::verifier::product::powers;
 use crate::verifier::proof::{read_tree, write_tree};
-use crate::verifier::registration::Registration;
+use crate::verifier::registered::Registered;
 use crate::verifier::statement::StatementView;
 use std::ops::Range;
 
@@ -33,7 +33,7 @@ pub const PLANES: usize = 4;
 /// # Errors
 /// [`VerifyError::Input`] if the circuit is malformed.
 pub fn indexed_scores(
-    model: &Registration<'_>,
+    model: &Registered,
     statement: &impl StatementView,
     span: &Range<usize>,
     circuit: &Circuit,

@@ -6,7 +6,7 @@ use crate::circuit::descriptor::{Descriptor, Int16Model, MAX_TOKENS};
 use crate::circuit::int16::delta;
 use crate::transcript::{Digest, Machine, Transcript};
 use crate::verifier::error::VerifyError;
-use crate::verifier::registration::Registration;
+use crate::verifier::registered::Registered;
 
 const NO_SLOT: &str = "a hybrid's link must start at one of its parent's slots";
 
@@ -14,7 +14,7 @@ const NO_SLOT: &str = "a hybrid's link must start at one of its parent's slots";
 ///
 /// # Errors
 /// [`VerifyError::Input`] with the reason, and with what to do instead.
-pub fn check_model<'a>(model: &Registration<'a>) -> Result<&'a Int16Model, VerifyError> {
+pub fn check_model(model: &Registered) -> Result<&Int16Model, VerifyError> {
     let reason = match model.descriptor.int16() {
         None => "only the proofs of an int16 decoder can be continued: prove each text on its own",
         Some(decoder) if decoder.hidden_weights || model.epoch.is_some() => {
@@ -127,7 +127,7 @@ impl Link {
     /// Checks the parent and the roots against the model.
     pub(in crate::verifier) fn check(
         &self,
-        model: &Registration<'_>,
+        model: &Registered,
         model_id: &Digest,
     ) -> Result<(), VerifyError> {
         let decoder = check_model(model)?;
@@ -137,7 +137,7 @@ impl Link {
         )?;
         if let Some(parent) = &self.parent {
             let is_same_model = parent.model_id() == model_id
-                && parent.state_roots().len() == model.groups.len()
+                && parent.state_roots().len() == model.groups().count()
                 && parent.prompt_slot().is_some() == decoder.is_hybrid()
                 && parent.has_valid_slots();
             require(is_same_model, "the checkpoint belongs to another model")?;
@@ -149,14 +149,18 @@ impl Link {
             parent.slots().map_or(Ok(()), |it| self.check_slots(it))?;
         }
         require(
-            self.state_roots.len() == model.groups.len(),
+            self.state_roots.len() == model.groups().count(),
             "a link has one state for each group",
         )?;
         // Nothing opens the root of a group without a state, so it has only one encoding.
-        let mut groups = model.groups.iter().zip(&self.state_roots);
-        let is_canonical = groups.all(|(group, root)| {
-            *root == Digest::default() || !layers_with_state(decoder, group.segments()).is_empty()
-        });
+        let groups = model.groups();
+        let is_canonical = groups
+            .ranges()
+            .iter()
+            .zip(&self.state_roots)
+            .all(|(group, root)| {
+                *root == Digest::default() || !layers_with_state(decoder, group.clone()).is_empty()
+            });
         require(is_canonical, "a group without attention has a state")
     }
 

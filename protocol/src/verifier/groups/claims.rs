@@ -10,7 +10,7 @@ use crate::verifier::opening::{
     BatchedSegment, CombinedProof, OpeningParams, QueryMachine, ReducedOracle, ReducedOracleOn,
     absorb_all, read_masked_all, verify_combined_in, verify_masked_all,
 };
-use crate::verifier::registration::Registration;
+use crate::verifier::registered::Registered;
 use crate::verifier::span::{SpanInstance, verify_span};
 use crate::verifier::stretching;
 
@@ -35,16 +35,14 @@ pub(in crate::verifier) trait GroupClaims<M: Machine> {
     fn open(
         &self,
         transcript: &mut Transcript<M>,
-        model: &Registration<'_>,
+        model: &Registered,
         layout: TreeLayout,
         proof: &CombinedProof,
     ) -> Result<(), VerifyError>;
 }
 
 /// Returns the empty list of claims that suits a model's weights.
-pub(in crate::verifier) fn no_claims<S: HashSuite>(
-    model: &Registration<'_>,
-) -> Box<dyn GroupClaims<S>> {
+pub(in crate::verifier) fn no_claims<S: HashSuite>(model: &Registered) -> Box<dyn GroupClaims<S>> {
     match model.epoch {
         None => Box::new(Vec::<ReducedOracle>::new()),
         Some(_) => Box::new(Vec::<BatchedSegment>::new()),
@@ -74,7 +72,7 @@ impl<M: QueryMachine> GroupClaims<M> for Vec<ReducedOracleOn<M>> {
     fn open(
         &self,
         transcript: &mut Transcript<M>,
-        model: &Registration<'_>,
+        model: &Registered,
         layout: TreeLayout,
         proof: &CombinedProof,
     ) -> Result<(), VerifyError> {
@@ -115,7 +113,7 @@ impl<S: HashSuite> GroupClaims<S> for Vec<BatchedSegment> {
     fn open(
         &self,
         transcript: &mut Transcript<S>,
-        model: &Registration<'_>,
+        model: &Registered,
         layout: TreeLayout,
         proof: &CombinedProof,
     ) -> Result<(), VerifyError> {
@@ -126,7 +124,7 @@ impl<S: HashSuite> GroupClaims<S> for Vec<BatchedSegment> {
 /// Verifies the aggregated opening of claims on public weights.
 pub(in crate::verifier) fn verify_aggregated_in<M: QueryMachine>(
     transcript: &mut Transcript<M>,
-    model: &Registration<'_>,
+    model: &Registered,
     layout: TreeLayout,
     reduced: &[ReducedOracleOn<M>],
     proof: &CombinedProof,

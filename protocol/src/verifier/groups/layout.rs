@@ -9,12 +9,13 @@ use crate::circuit::lists::MaskStorage;
 use crate::circuit::merge::merge;
 use crate::circuit::short_block::ShortBlock;
 use crate::circuit::{Circuit, LayerForm, Segments, TokenBlocks};
-use crate::verifier::earlier_formats;
 use crate::verifier::error::VerifyError;
-use crate::verifier::registration::{RegisteredGroup, Registration};
+use crate::verifier::registered::Registered;
 use crate::verifier::segment::registered_rows;
 use crate::verifier::span::check_registered;
-use crate::verifier::statement::LazyStatement;
+use crate::verifier::statement::{LazyStatement, StatementView};
+use crate::verifier::ungrouped;
+use std::borrow::Cow;
 use std::ops::Range;
 
 /// The most layers in a span. More would save few bytes, and take more of the prover's memory.
@@ -41,7 +42,7 @@ pub struct Group {
     spans: Vec<Range<usize>>,
 }
 
-impl Registration<'_> {
+impl Registered {
     /// A contract verifies one layer at a time, and the pads of hidden weights must fit one row.
     fn merges_layers(&self) -> bool {
         let is_public_int16 = self
@@ -63,17 +64,16 @@ impl Registration<'_> {
     /// Returns the short last block of a proof of `tokens` tokens, if it has one.
     #[must_use]
     pub fn short_block(&self, tokens: usize) -> Option<ShortBlock> {
-        short_block_if_merged(self.descriptor, tokens).filter(|_| self.merges_layers())
+        short_block_if_merged(&self.descriptor, tokens).filter(|_| self.merges_layers())
     }
 
     /// Like [`Self::layer_form`], also for a link of a continued proof.
-    #[doc(hidden)]
     #[must_use]
     pub fn layer_form_of(&self, text: Text<'_>) -> LayerForm {
         let model = self.descriptor.int16().filter(|_| self.merges_layers());
         model.map_or(LayerForm::Plain, |model| {
             // A stretched registration would have to grind for each histogram as for its seed.
-            if !self.params.is_stretched && has_enough_scores(model, text) {
+            if !self.security.is_stretched && has_enough_scores(model, text) {
                 return LayerForm::Indexed;
             }
             LayerForm::after_inherited(model, text.inherited(), text.input.tokens())
@@ -81,18 +81,16 @@ impl Registration<'_> {
     }
 
     /// Returns a number of scores from which any layer of a link is indexed, if there is one.
-    #[doc(hidden)]
     #[must_use]
     pub fn min_indexed_scores(&self) -> Option<u64> {
         let model = self
             .descriptor
             .int16()
-            .filter(|_| !self.params.is_stretched);
+            .filter(|_| !self.security.is_stretched);
         model.and_then(all_indexed_from)
     }
 
     /// Like [`Self::short_block`]. A link has none.
-    #[doc(hidden)]
     #[must_use]
     pub fn short_block_of(&self, text: Text<'_>) -> Option<ShortBlock> {
         (self.short_block(text.input.tokens())).filter(|_| text.prefix.is_none())
@@ -101,11 +99,10 @@ impl Registration<'_> {
     /// Returns the layout of a proof of `tokens` tokens. It builds no circuit.
     #[must_use]
     pub fn layout(&self, tokens: usize) -> ProofLayout {
-        self.layout_with(tokens, SpanRows::of_tokens(self.descriptor, tokens))
+        self.layout_with(tokens, SpanRows::of_tokens(&self.descriptor, tokens))
     }
 
     /// Like [`Self::layout`], also for a link of a continued proof.
-    #[doc(hidden)]
     #[must_use]
     pub fn layout_of(&self, text: Text<'_>) -> ProofLayout {
         let tokens = text.input.tokens();
@@ -120,14 +117,14 @@ impl Registration<'_> {
     }
 
     fn layout_with(&self, tokens: usize, rows: SpanRows) -> ProofLayout {
-        let all = Segments::new(self.descriptor, tokens);
+        let all = Segments::new(&self.descriptor, tokens);
         let max_layers = if self.merges_layers() {
-            max_span_layers(self.descriptor, self.descriptor.row_log(), rows)
+            max_span_layers(&self.descriptor, self.descriptor.row_log(), rows)
         } else {
             1
         };
-        let group = |(index, group): (usize, &RegisteredGroup)| {
-            let registered = group.segments();
+        let group = |(index, group): (usize, &Range<usize>)| {
+            let registered = group.clone();
             let segments = all.first_of(registered.start)..all.first_of(registered.end);
             Group {
                 index,
@@ -137,7 +134,13 @@ impl Registration<'_> {
             }
         };
         ProofLayout {
-            groups: self.groups.iter().enumerate().map(group).collect(),
+            groups: self
+                .groups()
+                .ranges()
+                .iter()
+                .enumerate()
+                .map(group)
+                .collect(),
         }
     }
 }
@@ -246,12 +249,12 @@ pub(super) fn max_span_layers(descriptor: &Descriptor, row_log: u8, rows: SpanRo
 /// Returns how many layers of this size stay within the limits of a span. The descriptor may be
 /// untrusted, and no product of three 32-bit numbers overflows here.
 fn copies_that_fit(model: &Int16Model, layer: &Int16Layer, row_log: u8, rows: SpanRows) -> u64 {
-    let experts = layer.features().experts;
+    let experts = layer.features.experts;
     let [width, heads, head_dim, inner, active, stored] = [
         model.width,
         model.heads,
         model.head_dim,
-        model.inner_width(layer),
+        layer.inner_width(model),
         experts.map_or(1, |experts| experts.active),
         experts.map_or(1, |experts| experts.count),
     ]
@@ -259,10 +262,10 @@ fn copies_that_fit(model: &Int16Model, layer: &Int16Layer, row_log: u8, rows: Sp
     let inherited = rows.inherited as u128;
     let rows = rows.own as u128;
     let latents = layer
-        .features()
+        .features
         .latents
         .map_or(0, |latents| latents.width() as u128);
-    let dense = u128::from(layer.features().dense_channels());
+    let dense = u128::from(layer.features.dense_channels());
     let activations = rows * (width + latents + active * inner + dense + heads * (head_dim + rows));
     // An inherited key has a score with every row, and two cells for each channel of a key head.
     let activations =
@@ -272,7 +275,7 @@ fn copies_that_fit(model: &Int16Model, layer: &Int16Layer, row_log: u8, rows: Sp
         + latents * (width + 3 * heads * head_dim)
         + padding;
     // A channel of a delta slice's values takes about as many cells as four activations.
-    let delta = layer.features().delta_rule.map_or(0, |rule| {
+    let delta = layer.features.delta_rule.as_ref().map_or(0, |rule| {
         rule.heads.len() as u128 * u128::from(rule.head_dim)
     });
     let activations = activations + 4 * rows * delta;
@@ -295,18 +298,18 @@ pub(in crate::verifier) struct SpanCircuit {
 impl SpanCircuit {
     /// Builds the verifier's circuit of a span, and checks that the statement's mode can prove it.
     pub fn build(
-        model: &Registration<'_>,
+        model: &Registered,
         statement: &LazyStatement,
         span: &Range<usize>,
     ) -> Result<Self, VerifyError> {
         let built = Self::merged(model, statement, span.clone(), MaskStorage::Statement)?;
-        earlier_formats::check_sequential(model, statement.mode, &built.circuit)?;
+        ungrouped::check_sequential(model, statement.mode, &built.circuit)?;
         Ok(built)
     }
 
     /// Builds the circuits of a span's segments, and merges them.
     pub fn merged(
-        model: &Registration<'_>,
+        model: &Registered,
         statement: &LazyStatement,
         span: Range<usize>,
         masks: MaskStorage,
@@ -319,7 +322,7 @@ impl SpanCircuit {
 
     /// Merges the circuits of a span's segments.
     pub fn of_segments(
-        model: &Registration<'_>,
+        model: &Registered,
         span: Range<usize>,
         mut circuits: Vec<Circuit>,
     ) -> Result<Self, VerifyError> {
@@ -342,4 +345,23 @@ impl SpanCircuit {
             weight_rows,
         })
     }
+}
+
+/// Returns the circuit of a span, from the circuits of its segments.
+///
+/// # Errors
+/// As [`StatementView::circuit`].
+pub fn span_circuit<'a>(
+    model: &Registered,
+    statement: &'a impl StatementView,
+    span: Range<usize>,
+) -> Result<Cow<'a, Circuit>, VerifyError> {
+    if span.len() == 1 {
+        return statement.circuit(model, span.start);
+    }
+    let circuits = span
+        .clone()
+        .map(|index| statement.circuit(model, index).map(Cow::into_owned));
+    let merged = SpanCircuit::of_segments(model, span, circuits.collect::<Result<_, _>>()?)?;
+    Ok(Cow::Owned(merged.circuit))
 }

@@ -14,17 +14,12 @@ mod verify;
 pub use choice::{GroupChoice, choose, choose_at_own_rate};
 pub(super) use claims::{GroupClaims, no_claims, verify_aggregated_in};
 pub(super) use layout::SpanCircuit;
-pub use layout::{Group, ProofLayout};
+pub use layout::{Group, ProofLayout, span_circuit};
 pub(super) use piece::round_values;
 pub use piece::{AssembleError, GroupProof, SpanProof, join_link, join_pieces};
 pub use registration::{Groups, GroupsError};
 pub use verify::{GroupInstance, VerifiedGroup, opening_fork};
 pub(super) use verify::{verify_groups, verify_opening, verify_spans};
-
-#[doc(hidden)]
-pub use super::adapters::{
-    assemble, assemble_bytes, group_fork, read_boundaries, span_circuit, verify_piece,
-};
 
 /// The format number in the header of a proof with layer groups.
 pub const GROUPS_PROOF_VERSION: u32 = 4;

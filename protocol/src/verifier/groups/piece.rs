@@ -14,7 +14,7 @@ use crate::verifier::opening::{CombinedProof, OpeningParams, OpeningProof};
 use crate::verifier::proof::{
     Header, LOGUP_DEGREE, opening_shape, read_claims_with, write_claims_with,
 };
-use crate::verifier::registration::Registration;
+use crate::verifier::registered::Registered;
 use crate::verifier::segment::ClaimsProof;
 
 /// The proof of one span.
@@ -30,7 +30,6 @@ pub struct SpanProof {
     /// The row step of the opening. The group's opening has the other steps.
     pub opening: OpeningProof,
     /// With indexed scores: the proof of the attention weights.
-    #[doc(hidden)]
     pub histogram: Option<HistogramProof>,
 }
 
@@ -144,7 +143,7 @@ impl Group {
     pub fn read_boundaries(
         &self,
         reader: &mut Reader<'_>,
-        model: &Registration<'_>,
+        model: &Registered,
         input: &PublicInput,
     ) -> Result<Vec<Vec<QM31>>, BytesError> {
         let between_segments = 1..model.segments(input).count();
@@ -183,7 +182,7 @@ pub enum AssembleError {
 /// The proof is valid if the header is, and [`Group::verify_piece`] has accepted every piece for
 /// the header's statement, seed and roots.
 pub fn join_pieces(
-    model: &Registration<'_>,
+    model: &Registered,
     mut header: Header,
     pieces: &[&[u8]],
 ) -> Result<Vec<u8>, AssembleError> {
@@ -198,9 +197,8 @@ pub fn join_pieces(
 ///
 /// # Errors
 /// As [`join_pieces`].
-#[doc(hidden)]
 pub fn join_link(
-    model: &Registration<'_>,
+    model: &Registered,
     mut link: LinkHeader,
     pieces: &[&[u8]],
 ) -> Result<Vec<u8>, AssembleError> {
@@ -231,11 +229,7 @@ struct SplitPieces<'a> {
 
 impl<'a> SplitPieces<'a> {
     /// Reads each piece's boundaries, and requires that neighbours agree about theirs.
-    fn new(
-        model: &Registration<'_>,
-        text: Text<'_>,
-        pieces: &[&'a [u8]],
-    ) -> Result<Self, AssembleError> {
+    fn new(model: &Registered, text: Text<'_>, pieces: &[&'a [u8]]) -> Result<Self, AssembleError> {
         let layout = model.layout_of(text);
         let count = layout.groups().len();
         if pieces.len() != count {

@@ -13,17 +13,17 @@ use crate::verifier::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
 use crate::verifier::joint::{GroupOracles, TreeLayout};
 use crate::verifier::opening::{OpeningProof, OpeningShape, QueryMachine, ReducedOracleOn};
 use crate::verifier::proof::Header;
-use crate::verifier::registration::Registration;
+use crate::verifier::registered::Registered;
 use crate::verifier::seed::absorb_closing;
 use crate::verifier::source::{ProofSource, malformed};
 use crate::verifier::span::SpanInstance;
 use crate::verifier::statement::{LazyStatement, StatementView};
 use crate::verifier::statement_data::StatementData;
-use crate::verifier::{earlier_formats, soundness};
+use crate::verifier::{soundness, ungrouped};
 
 /// The public values against which a group is verified.
 pub struct GroupInstance<'a, M: Machine> {
-    pub(in crate::verifier) model: &'a Registration<'a>,
+    pub(in crate::verifier) model: &'a Registered,
     pub(in crate::verifier) statement: &'a LazyStatement,
     pub(in crate::verifier) seed: Seed<M::Digest>,
     pub(in crate::verifier) group: &'a Group,
@@ -38,7 +38,7 @@ pub struct GroupInstance<'a, M: Machine> {
 impl<'a, S: HashSuite> GroupInstance<'a, S> {
     /// Returns all groups of a proof. The header must have been checked, which counts its roots.
     pub(in crate::verifier) fn all(
-        model: &'a Registration<'a>,
+        model: &'a Registered,
         header: &'a Header,
         statement: &'a LazyStatement,
         seed: Seed,
@@ -67,7 +67,7 @@ impl<'a, M: QueryMachine> GroupInstance<'a, M> {
     /// # Errors
     /// [`VerifyError::Input`] if the statement has no such group, or another number of boundaries.
     pub fn new(
-        model: &'a Registration<'a>,
+        model: &'a Registered,
         statement: &'a LazyStatement,
         seed: Seed<M::Digest>,
         group: &'a Group,
@@ -160,14 +160,14 @@ fn verify_group<M: Machine>(
 /// statement and every root.
 #[must_use]
 pub fn opening_fork<M: Machine>(
-    model: &Registration<'_>,
+    model: &Registered,
     seed: &Seed<M::Digest>,
     group: usize,
 ) -> Transcript<M> {
     let mut transcript = Transcript::on(M::holding(&seed.0), "obelysk group");
     transcript.absorb_digest("seed", &seed.0);
     transcript.absorb_u64("group", group as u64);
-    transcript.with_stretching(model.params.is_stretched)
+    transcript.with_stretching(model.security.is_stretched)
 }
 
 /// Verifies each span in its own fork, and absorbs the forks' closing digests into `transcript`.
@@ -241,9 +241,9 @@ pub(in crate::verifier) fn verify_spans<M: Machine>(
         // The digest binds the span's roots, row counts and claims before the opening batches them.
         absorb_closing(transcript, &closing);
         // Every fork starts from the seed, whose grinding protects it. Only mode 0 changes that.
-        seeds.start = earlier_formats::next_start(statement.mode, seeds.start, closing);
-        let grinding = model.params.seed_grinding_for(circuit);
-        let grinding = earlier_formats::cap_in_mode_0(model, statement.mode, grinding);
+        seeds.start = ungrouped::next_start(statement.mode, seeds.start, closing);
+        let grinding = model.security.seed_grinding_for(circuit);
+        let grinding = ungrouped::cap_in_mode_0(model, statement.mode, grinding);
         let bits = soundness::minimum(&soundness::span_budget(model, circuit, grinding));
         security_bits = soundness::weaker(security_bits, bits);
     }
@@ -300,7 +300,7 @@ impl Group {
     /// require a security level.
     pub fn verify_piece<S: HashSuite>(
         &self,
-        model: &Registration<'_>,
+        model: &Registered,
         statement: &LazyStatement,
         seed: &Seed,
         root: Digest,
@@ -333,15 +333,14 @@ impl Group {
     /// statement.
     fn weight_root(
         &self,
-        model: &Registration<'_>,
+        model: &Registered,
         statement: &LazyStatement,
     ) -> Result<Digest, VerifyError> {
         let layout = model.layout_of(statement.text());
-        let is_own_group =
-            model.earlier_format.is_none() && layout.groups().get(self.index()) == Some(self);
-        let registered = model.groups.get(self.index()).filter(|_| is_own_group);
-        registered
-            .and_then(|group| group.weight_root)
+        let is_own_group = model.is_grouped() && layout.groups().get(self.index()) == Some(self);
+        model
+            .group_root(self.index())
+            .filter(|_| is_own_group)
             .ok_or_else(|| {
                 VerifyError::Input(format!(
                     "layer group {} is not one of this statement",

@@ -13,7 +13,7 @@ use crate::verifier::groups::SpanProof;
 use crate::verifier::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
 use crate::verifier::line;
 use crate::verifier::opening::{BatchedSegment, Field, MaskedClaims, OpeningError};
-use crate::verifier::registration::Registration;
+use crate::verifier::registered::Registered;
 use crate::verifier::span::segment_fork;
 use crate::verifier::statement::LazyStatement;
 
@@ -38,7 +38,7 @@ pub struct BatchedFork {
 /// same boundary values. The segment is valid only if `opening::verify_masked_all` accepts the
 /// returned claim: until then, none of its equations has been checked.
 pub fn verify_batched_fork<S: HashSuite>(
-    model: &Registration<'_>,
+    model: &Registered,
     statement: &LazyStatement,
     seeds: ForkSeeds,
     instance: SegmentInstance<'_>,
@@ -69,7 +69,7 @@ pub fn verify_batched_fork<S: HashSuite>(
     let params = model.opening();
     let input = input_with_pads::<S>(model, statement, &seeds.seed, index, circuit, boundaries);
     let transcript = &mut segment_fork::<S>(&seeds.start, statement, index)
-        .with_stretching(model.params.is_stretched);
+        .with_stretching(model.security.is_stretched);
     let sent = &proof.claims;
     // The usual steps run on value = sent + pad. The pads are unknown, so each equation is recorded
     // instead of checked.

@@ -13,7 +13,4 @@ pub use oracles::{GroupOracles, LinkTree};
 pub(super) use tree::verify_oracles;
 pub use tree::{MAX_PACKED_ROWS, TreeLayout, is_packed, leaves, part, parts, verify_tree};
 
-#[doc(hidden)]
-pub use super::adapters::{check_sequential, read_compact_segment};
-#[doc(hidden)]
-pub use super::earlier_formats::JOINT_PROOF_VERSION;
+pub use super::ungrouped::JOINT_PROOF_VERSION;

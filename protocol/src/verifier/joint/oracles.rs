@@ -3,7 +3,7 @@
 use crate::circuit::Segments;
 use crate::transcript::Digest;
 use crate::verifier::continued::{StateOracle, StateTree};
-use crate::verifier::registration::Registration;
+use crate::verifier::registered::Registered;
 
 /// The oracles of one group, in the order of its opening.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +31,6 @@ pub(super) enum GroupOracle {
 
 /// A tree that only a link of a continued proof has. Its root may equal that of another tree, so the
 /// place of its oracles tells it apart.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkTree {
     /// The keys and values of all layers of the group.
@@ -43,7 +42,7 @@ pub enum LinkTree {
 impl GroupOracles {
     /// Starts the list for a group of a proof with these segments.
     #[must_use]
-    pub fn of(model: &Registration<'_>, segments: Segments) -> Self {
+    pub fn of(model: &Registered, segments: Segments) -> Self {
         Self {
             tables: model.tables,
             oracles: Vec::new(),
@@ -68,14 +67,12 @@ impl GroupOracles {
     }
 
     /// Adds an oracle of the last span's keys and values.
-    #[doc(hidden)]
     pub fn push_state(&mut self, state: &StateOracle) {
         let rows = state.layer_rows.clone();
         self.oracles.push(GroupOracle::State(state.tree, rows));
     }
 
     /// Adds the histogram of the last span's indexed scores.
-    #[doc(hidden)]
     pub fn push_histogram(&mut self) {
         self.oracles.push(GroupOracle::Histogram);
     }

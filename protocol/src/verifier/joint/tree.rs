@@ -48,7 +48,6 @@ impl TreeLayout<'_> {
 
     /// Returns the tree of an oracle that only a link has. Two oracles share a tree only if this and
     /// their roots are equal.
-    #[doc(hidden)]
     #[must_use]
     pub fn link_tree(self, oracle: usize) -> Option<LinkTree> {
         let Self::Group(group) = self else {

@@ -6,9 +6,8 @@ use super::*;
 use crate::field::{self, FieldExpOps as _, ONE, RoundPoly, ZERO};
 use crate::transcript::{Blake2s, Poseidon252};
 use crate::verifier::affine::padded;
-use crate::verifier::aggregate::{
-    SegmentBoundaries, input_for_segment, open_statement, oracle_claims, segment_fork,
-};
+use crate::verifier::aggregate::{SegmentBoundaries, segment_fork};
+use crate::verifier::boundary::input_for_segment;
 use crate::verifier::bytes::Reader;
 use crate::verifier::logup::{self, GkrLayer};
 use crate::verifier::opening::{
@@ -16,9 +15,11 @@ use crate::verifier::opening::{
 };
 use crate::verifier::proof::{Header, SegmentProof, read_segment, write_claims};
 use crate::verifier::registered::Registered;
+use crate::verifier::seed::open_statement;
 use crate::verifier::segment::{
     self, Boundary, ClaimsProof, OpeningClaims, SegmentInput, TileClaim,
 };
+use crate::verifier::span::oracle_claims;
 use crate::verifier::statement::StatementView as _;
 use crate::verifier::value::{Checks, Clear, Sum, Value};
 use std::borrow::Cow;

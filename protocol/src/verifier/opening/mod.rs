@@ -43,8 +43,7 @@ use super::merkle::MerkleError;
 use super::value::Value;
 use crate::transcript::{Machine, Transcript};
 
-#[doc(hidden)]
-pub use super::earlier_formats::verify_rows;
+pub use super::ungrouped::verify_rows;
 
 /// Names a field of the opening proof in an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

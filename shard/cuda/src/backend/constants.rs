@@ -10,7 +10,7 @@ use std::sync::PoisonError;
 
 /// Minimum size of a cached constant. A smaller upload is no larger than a kernel launch's
 /// arguments may be.
-pub(crate) const MIN_CACHED_BYTES: usize = 4 << 10;
+pub const MIN_CACHED_BYTES: usize = 4 << 10;
 /// One cache generation may use `1 / BUDGET_DIVISOR` of the device's memory budget.
 const BUDGET_DIVISOR: usize = 128;
 /// Maximum size of one generation. The keys occupy the same amount of host memory.

@@ -165,7 +165,7 @@ impl<D: Device> CudaBackend<D> {
     }
 
     /// Returns, for each GPU, the total size of the buffers created since the last call.
-    pub(crate) fn take_requested_bytes(&self) -> impl Iterator<Item = usize> {
+    pub fn take_requested_bytes(&self) -> impl Iterator<Item = usize> {
         let take = |gpu: &Self| gpu.memory.requested_bytes.swap(0, Ordering::Relaxed);
         self.gpus().iter().map(take)
     }

@@ -52,7 +52,7 @@ mod weights;
 pub use check::self_test;
 pub use chip::Chip;
 pub use codewords::Words;
-pub(crate) use constants::MIN_CACHED_BYTES;
+pub use constants::MIN_CACHED_BYTES;
 pub use fractions::Fractions;
 pub use gkr::Layer;
 pub use launch::{Column, Ext};

@@ -293,7 +293,7 @@ impl ModelMemory {
                     reason: error.to_string(),
                 })?;
         Ok(Self {
-            groups: GroupMemory::of_proof(&(&registered).into(), input)?,
+            groups: GroupMemory::of_proof(&registered, input)?,
             descriptor: registered.descriptor,
             tokens: input.tokens(),
         })

@@ -6,8 +6,8 @@ use obelysk_protocol::circuit::attention::ExpTables;
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::{self, BuildError, Circuit, PublicInput, Segments, exp_tables};
 use obelysk_protocol::field::{M31, QM31};
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::groups::Group;
+use obelysk_protocol::verifier::registered::Registered;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -95,7 +95,7 @@ impl GroupMemory {
     /// # Errors
     /// [`BuildError`] if the model has no circuit for this input.
     pub fn of_proof(
-        registration: &Registration<'_>,
+        registration: &Registered,
         input: &PublicInput,
     ) -> Result<Vec<Self>, BuildError> {
         let mut estimator = Estimator {
@@ -230,7 +230,7 @@ struct SegmentKind {
 
 /// Estimates the groups of one proof.
 struct Estimator<'a> {
-    registration: &'a Registration<'a>,
+    registration: &'a Registered,
     input: &'a PublicInput,
     segments: Segments,
     tables: ExpTables,
@@ -239,7 +239,7 @@ struct Estimator<'a> {
 
 impl Estimator<'_> {
     fn group(&mut self, group: &Group) -> Result<GroupMemory, BuildError> {
-        let descriptor = self.registration.descriptor();
+        let descriptor = &self.registration.descriptor;
         let mut largest = CircuitBytes::default();
         let mut witness_bytes = 0;
         let mut span_weight_bytes = 0;
@@ -294,7 +294,7 @@ impl Estimator<'_> {
 
     /// Returns the size of these segments of the registration, each in whole rows.
     fn weight_bytes(&self, segments: impl Iterator<Item = usize>) -> usize {
-        let descriptor = self.registration.descriptor();
+        let descriptor = &self.registration.descriptor;
         let padded = |segment| {
             let shapes = segment_shapes(descriptor, segment).into_iter();
             let weights: usize = shapes.map(|(_, inputs, outputs)| inputs * outputs).sum();
@@ -304,7 +304,7 @@ impl Estimator<'_> {
     }
 
     fn segment(&mut self, segment: usize) -> Result<CircuitBytes, BuildError> {
-        let descriptor = self.registration.descriptor();
+        let descriptor = &self.registration.descriptor;
         let pass = self.segments.pass(segment);
         let layer = descriptor.int16().zip(pass.as_ref().map(|pass| pass.layer));
         let kind = SegmentKind {

@@ -26,11 +26,9 @@ pub trait Collective: Any + Send + Sync {
 
     /// Like [`Self::cancel`], and also starts to end the calls that are blocked inside the driver.
     /// It does not wait, and is repeated until those calls have returned.
-    #[doc(hidden)]
     fn abort(&self) {}
 
     /// Returns the longest times of calls that still work, if a call can block at all.
-    #[doc(hidden)]
     fn time_limits(&self) -> Option<TimeLimits> {
         None
     }
@@ -48,7 +46,6 @@ pub trait Collective: Any + Send + Sync {
 }
 
 /// The times after which calls count as blocked, because their own timeouts should have ended them.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct TimeLimits {
     /// For one call that uses the link.

@@ -1,10 +1,10 @@
 //! Estimates the time of prefill and of a token on a route of GPUs, from the descriptor alone.
 
+use super::assumptions::{CALL_SECONDS, COPY_BYTES_PER_SECOND, WAIT_SECONDS};
 use super::link::Link;
 use super::pass::{Operation, PassSize, operations};
 use super::range::{BANDWIDTH_SLOWDOWN, TimeRange};
 use super::spec::GpuSpec;
-use super::timeline::{CALL_SECONDS, COPY_BYTES_PER_SECOND, WAIT_SECONDS};
 use crate::device::LinkSpeed;
 use crate::generation::{MAX_GRAPH_ROWS, Slice};
 use crate::gpu::turns::{PROVING_SHARE, QUEUED_OPERATIONS};
@@ -123,7 +123,6 @@ impl GenerationStage {
     }
 
     /// Makes a pass download only this many hidden states, as a node does for layer groups.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_saved_states(self, count: usize) -> Self {
         Self {

@@ -1,8 +1,8 @@
 //! Estimates the time of moving data between GPUs, and to them.
 
+use super::assumptions::COPY_BYTES_PER_SECOND;
 use super::range::{BANDWIDTH_SLOWDOWN, TimeRange};
 use super::spec::GpuSpec;
-use super::timeline::COPY_BYTES_PER_SECOND;
 use crate::device::LinkSpeed;
 
 /// The time of a ring all-reduce besides its steps, in NCCL's own model (`src/graph/tuning.cc`).

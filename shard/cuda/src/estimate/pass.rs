@@ -3,7 +3,7 @@
 //! This needs no compiler, so each kernel's cycles are constants. They are the
 //! [`Tracer`](super::Tracer)'s results for sm_90, and a test compares the two for plain layers.
 
-use super::cost::{EFFICIENCY, MIN_KERNEL_SECONDS};
+use super::assumptions::{EFFICIENCY, MIN_KERNEL_SECONDS};
 use super::range::{BANDWIDTH_SLOWDOWN, PROVING_SLOWDOWN, TimeRange};
 use super::spec::GpuSpec;
 use crate::generation::Slice;
@@ -12,7 +12,7 @@ use crate::generation::kernels::{
     BLOCK_THREADS, EXPERT_BATCH, MAX_UNTILED_COLUMNS, NARROW_COLUMNS, PAGE_POSITIONS, SQUARE_LIMBS,
     STEP_INPUTS, TILE_COLUMNS, TILE_OUTPUTS, WARP, WARP_OUTPUTS, WIDE_COLUMNS, block_heads,
 };
-use obelysk_protocol::circuit::descriptor::{DeltaRule, Experts, Int16Model, LayerParams};
+use obelysk_protocol::circuit::descriptor::{DeltaRule, Experts, Int16Layer, Int16Model};
 use std::ops::Range;
 
 /// A product of two int16 values takes four products of bytes.
@@ -196,7 +196,6 @@ pub(super) fn operations(
         if segment == segments.start.max(1) && !model.shares_norm(index) {
             pass.launch(NORM, size.rows, width);
         }
-        let layer = &layer.unpack();
         if layer.has_attention() {
             pass.attention(layer);
             pass.add_branch(layer);
@@ -301,7 +300,7 @@ impl Pass<'_> {
         self.push(matrix.outputs, launch);
     }
 
-    fn attention(&mut self, layer: &LayerParams<'_>) {
+    fn attention(&mut self, layer: &Int16Layer) {
         let PassSize { rows, context, .. } = self.size;
         let features = &layer.features;
         let head_dim = self.model.head_dim as usize;
@@ -373,7 +372,7 @@ impl Pass<'_> {
         self.multiply(Matrix::new(delta.value_width(), self.width), 2 * rows);
     }
 
-    fn feed_forward(&mut self, layer: &LayerParams<'_>) {
+    fn feed_forward(&mut self, layer: &Int16Layer) {
         let rows = self.size.rows;
         let inner = (self.slice.channels(layer.inner_width(self.model) as usize)).len();
         let gate_and_up = Matrix::new(self.width, inner << u8::from(layer.gated.is_some()));
@@ -393,7 +392,7 @@ impl Pass<'_> {
 
     /// Adds the steps that a dense block brings to the experts beside it: itself, the norms of both
     /// outputs, and the layer's norm again.
-    fn dense_block(&mut self, dense: &LayerParams<'_>) {
+    fn dense_block(&mut self, dense: &Int16Layer) {
         let rows = self.size.rows;
         self.feed_forward(dense);
         self.all_reduce(2 * rows * self.width);
@@ -402,7 +401,7 @@ impl Pass<'_> {
         }
     }
 
-    fn add_branch(&mut self, layer: &LayerParams<'_>) {
+    fn add_branch(&mut self, layer: &Int16Layer) {
         self.all_reduce(2 * self.size.rows * self.width);
         if layer.features.post_norms.is_some() {
             self.launch(REDUCTION, self.size.rows, self.width);

@@ -38,7 +38,8 @@ impl TimeRange {
     }
 
     /// Creates a range whose high end is `slowdown` times its low end.
-    pub(super) const fn up_to(low: f64, slowdown: f64) -> Self {
+    #[must_use]
+    pub const fn up_to(low: f64, slowdown: f64) -> Self {
         Self::new(low, low * slowdown)
     }
 

@@ -2,7 +2,6 @@
 //! without the rest of the model.
 
 use super::SampleText;
-use super::layer::{EstimateError, job_error};
 use crate::{CudaBackend, Device};
 use obelysk_model::WeightSource;
 use obelysk_model::random_model::{RandomModel, Shape};
@@ -15,6 +14,17 @@ use obelysk_protocol::verifier::groups::{Groups, choose};
 use obelysk_shard::group::{GroupProver, HiddenState, ProofSeed, ProverDevice};
 use obelysk_shard::job::{JobError, LoadedModel};
 use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Why a shape has no sample.
+#[derive(Debug, thiserror::Error)]
+#[error("the layer cannot be proved: {0}")]
+pub struct ShapeError(String);
+
+impl ShapeError {
+    fn new(cause: impl std::fmt::Display) -> Self {
+        Self(cause.to_string())
+    }
+}
 
 /// A model with three groups: the embedding, the layers of one typical group, and the head. Its row
 /// length and code rate are those of the whole model.
@@ -35,21 +45,21 @@ impl SampleGroup {
     /// only `vocab` tokens.
     ///
     /// # Errors
-    /// [`EstimateError::Job`] if the shape cannot be proved.
+    /// [`ShapeError`] if the shape cannot be proved.
     pub fn new(
         shape: &Shape,
         vocab: u32,
         build: &dyn Fn(&Shape) -> Result<RandomModel, SectionError>,
-    ) -> Result<Self, EstimateError> {
+    ) -> Result<Self, ShapeError> {
         let outline = build(&Shape {
             layers: 1,
             ..*shape
         })
-        .map_err(job_error)?;
+        .map_err(ShapeError::new)?;
         // A hybrid's layer has several slices, which registration counts as layers.
         let slices = outline.descriptor().layer_count();
         let choice = choose(outline.descriptor(), slices * shape.layers as usize, None)
-            .map_err(job_error)?;
+            .map_err(ShapeError::new)?;
         let model_groups = choice.groups.count();
         let layers = shape.layers.div_ceil(model_groups as u32);
         let weights = build(&Shape {
@@ -57,7 +67,7 @@ impl SampleGroup {
             vocab,
             ..*shape
         })
-        .map_err(job_error)?;
+        .map_err(ShapeError::new)?;
         let mut descriptor = weights.descriptor().clone();
         let row_log = choice
             .row_log
@@ -70,7 +80,7 @@ impl SampleGroup {
         *stored_row_log = row_log;
         *blowup_log = choice.blowup_log;
         let groups = Groups::from_sizes([1, descriptor.layer_count(), 1])
-            .ok_or_else(|| job_error("the model has no layer"))?;
+            .ok_or_else(|| ShapeError::new("the model has no layer"))?;
         Ok(Self {
             weights,
             descriptor,
@@ -158,7 +168,7 @@ pub fn prove_group_alone<D: Device>(
     on_event: &(dyn Fn(GroupEvent) + Sync),
 ) -> Result<(), JobError> {
     let registered = &model.registered;
-    let registration = model.registration();
+    let registration = &model.registered;
     let input = text.input();
     let link = text.start_link(&registration);
     let layout = registration.layout_of(text.text());

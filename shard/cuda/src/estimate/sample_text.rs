@@ -4,7 +4,7 @@ use obelysk_protocol::circuit::continued::{Answer, Prefix, Text};
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::transcript::Blake2s;
-use obelysk_protocol::verifier::Registration;
+use obelysk_protocol::verifier::registered::Registered;
 use obelysk_shard::continued::TextState;
 use obelysk_shard::job::{Backend, JobError, LinkRun, LoadedModel};
 
@@ -76,7 +76,7 @@ impl SampleText {
     }
 
     /// Changes the own rows' tokens, as the next request would.
-    pub(super) fn change_tokens(&mut self, vocab: u32) {
+    pub fn change_tokens(&mut self, vocab: u32) {
         let rows = self.input.tokens();
         for id in &mut self.input.ids[..rows] {
             *id = (*id + 1) % vocab;
@@ -89,14 +89,16 @@ impl SampleText {
         &self.input
     }
 
-    pub(super) const fn text(&self) -> Text<'_> {
+    /// Returns the own rows with the prefix that they inherit.
+    #[must_use]
+    pub const fn text(&self) -> Text<'_> {
         Text {
             input: &self.input,
             prefix: self.prefix.as_ref(),
         }
     }
 
-    pub(super) fn start_link(&self, model: &Registration<'_>) -> Option<LinkRun> {
+    pub(super) fn start_link(&self, model: &Registered) -> Option<LinkRun> {
         let prefix = self.prefix.clone()?;
         Some(LinkRun::after(model, prefix, self.parent.as_ref()))
     }

@@ -1,11 +1,12 @@
 //! The specifications of known GPUs (`configs/gpu-specs.toml`), and the rates derived from them.
 
 use super::link::Link;
-use crate::counts::BUDGET_BYTES;
 use crate::gpu::preset;
 use serde::{Deserialize, Serialize};
 use std::sync::OnceLock;
 
+/// The memory budget of a GPU that has no preset: that of an H200.
+pub const DEFAULT_BUDGET_BYTES: usize = 128 << 30;
 const FILE: &str = include_str!("../../../../configs/gpu-specs.toml");
 /// The GPU that stands in for one that the cost model does not know.
 const REFERENCE_GPU: &str = "h100";
@@ -89,7 +90,7 @@ impl GpuSpec {
     #[must_use]
     pub fn budget(&self) -> usize {
         preset::find(&self.device_name, self.architecture)
-            .map_or(BUDGET_BYTES, |preset| preset.budget_bytes)
+            .map_or(DEFAULT_BUDGET_BYTES, |preset| preset.budget_bytes)
     }
 
     /// Returns the link between two such GPUs of one machine.
@@ -108,20 +109,28 @@ impl GpuSpec {
         }
     }
 
-    pub(super) fn cycles_per_second(&self) -> f64 {
+    /// Returns the clock rate of a multiprocessor.
+    #[must_use]
+    pub fn cycles_per_second(&self) -> f64 {
         self.clock_ghz * 1e9
     }
 
-    pub(super) fn memory_bytes_per_second(&self) -> f64 {
+    /// Returns the memory bandwidth that kernels reach.
+    #[must_use]
+    pub fn memory_bytes_per_second(&self) -> f64 {
         f64::from(self.memory_gb_s) * 1e9 * MEMORY_EFFICIENCY
     }
 
-    pub(super) fn l2_bytes_per_second(&self) -> f64 {
+    /// Returns the bandwidth of the L2 cache.
+    #[must_use]
+    pub fn l2_bytes_per_second(&self) -> f64 {
         let rate = L2_BYTES_PER_CYCLE * f64::from(self.multiprocessors) * self.cycles_per_second();
         rate.max(self.memory_bytes_per_second())
     }
 
-    pub(super) fn l2_bytes(&self) -> f64 {
+    /// Returns the size of the L2 cache.
+    #[must_use]
+    pub fn l2_bytes(&self) -> f64 {
         f64::from(self.l2_mib) * f64::from(1 << 20)
     }
 }

@@ -2,8 +2,9 @@
 //! layers beside the cost model's estimate.
 
 use super::proofs::{MANIFEST, TOY_SECURITY};
-use super::{CheckError, CheckedBackend, DeviceResults, Rates, all_kernels, ensure_equal};
-use crate::estimate::{GpuSpec, GroupEstimate, SampleGroup, estimate_group, prove_group_alone};
+use super::{CheckError, CheckedBackend, Rates, all_kernels, ensure_equal};
+use crate::estimate::layer_times::{RUNS, Size};
+use crate::estimate::{GpuSpec, SampleGroup, prove_group_alone};
 use crate::metered::Times;
 use crate::{CudaBackend, Device};
 use obelysk_model::WeightSource;
@@ -18,7 +19,6 @@ use obelysk_shard::local::prove;
 use obelysk_shard::registration::register_groups;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Instant;
 
 /// Multiplications per second below which a device gets a toy. Any real GPU is far above this, and
@@ -97,10 +97,10 @@ pub struct DefaultProof {
     pub layers: usize,
     /// The times on this device.
     pub measured: GroupTimes,
-    /// The GPU that [`Self::estimate`] assumed.
+    /// The GPU that [`Self::estimated`] assumes.
     pub estimated_for: Option<&'static str>,
     /// The cost model's times for that GPU.
-    pub estimated: Option<GroupTimes>,
+    pub estimated: Option<GroupEstimate>,
 }
 
 /// The time of all launches of one kernel in the default proof's group of layers.
@@ -111,74 +111,31 @@ pub struct KernelTimes {
     pub launches: usize,
     /// Their time by the GPU's clock.
     pub measured_seconds: f64,
-    /// The cost model's time, once [`DeviceResults::estimate`] has added it.
-    pub estimated_seconds: Option<f64>,
 }
 
-impl DeviceResults {
-    /// Adds the cost model's estimates to the times of the default proof and of its kernels.
-    ///
-    /// # Errors
-    /// As [`DefaultProof::estimate`].
-    pub fn estimate(
-        &mut self,
-        spec: &'static GpuSpec,
-        kernel_cache: &Path,
-    ) -> Result<(), CheckError> {
-        let Some(proof) = &mut self.default_proof else {
-            return Ok(());
-        };
-        let group = proof.add_estimate(spec, kernel_cache)?;
-        self.kernel_times
-            .values_mut()
-            .for_each(|times| times.estimated_seconds = None);
-        // The estimate lists each phase separately, for an average layer.
-        for kernel in &group.layer.resident.kernels {
-            let times = self.kernel_times.entry(kernel.kernel).or_default();
-            *times.estimated_seconds.get_or_insert(0.0) += kernel.seconds * group.layers as f64;
-        }
-        Ok(())
-    }
+/// The cost model's times for a group, which are those of `bench fleet` for such layers.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct GroupEstimate {
+    /// The low end of the estimate.
+    #[serde(flatten)]
+    pub low: GroupTimes,
+    /// The high end of the wall time.
+    pub high_wall_seconds: f64,
 }
 
-impl DefaultProof {
-    /// Adds the cost model's estimate. Its kernels are cached in `kernel_cache`.
-    ///
-    /// # Errors
-    /// [`CheckError::Stopped`] if the kernels cannot be compiled, or a file cannot be written.
-    pub fn estimate(
-        &mut self,
-        spec: &'static GpuSpec,
-        kernel_cache: &Path,
-    ) -> Result<(), CheckError> {
-        self.add_estimate(spec, kernel_cache).map(drop)
-    }
-
-    fn add_estimate(
-        &mut self,
-        spec: &'static GpuSpec,
-        kernel_cache: &Path,
-    ) -> Result<GroupEstimate, CheckError> {
-        let folder = tempfile::tempdir().map_err(CheckError::stopped)?;
-        let sample = self.workload.sample()?;
-        let group = estimate_group(
-            spec,
-            &sample,
-            self.workload.tokens,
-            kernel_cache,
-            folder.path(),
-        )
-        .map_err(CheckError::stopped)?;
-        let steps = [group.commit, group.prove];
-        self.estimated_for = Some(&spec.name);
-        self.estimated = Some(GroupTimes {
-            gpu_seconds: steps
-                .iter()
-                .map(|step| step.kernel_seconds + step.copy_seconds)
-                .sum(),
-            wall_seconds: steps.iter().map(|step| step.wall_seconds).sum(),
-        });
-        Ok(group)
+impl GroupEstimate {
+    /// Scales the table's first run, whose text is the nearest to this check's in length.
+    fn new(spec: &GpuSpec, layer: Size, layers: usize) -> Option<Self> {
+        let run = RUNS.first()?;
+        let times = run.gpus.get(&spec.name)?.scaled(run.layer, layer);
+        let wall_seconds = layers as f64 * times.low.total();
+        Some(Self {
+            low: GroupTimes {
+                gpu_seconds: times.kernel_share * wall_seconds,
+                wall_seconds,
+            },
+            high_wall_seconds: layers as f64 * times.high.total(),
+        })
     }
 }
 
@@ -243,15 +200,19 @@ pub(super) fn check<D: Device>(
     } else {
         metered_seconds
     };
+    let layers = sample.descriptor().layer_count();
+    let layer = Size::of_average_layer(&on_gpu.registered, &input).map_err(CheckError::stopped)?;
+    let facts = gpu.device().facts();
+    let spec = GpuSpec::of_device_or_reference(&facts.name, facts.architecture);
     let proof = DefaultProof {
         workload,
-        layers: sample.descriptor().layer_count(),
+        layers,
         measured: GroupTimes {
             gpu_seconds,
             wall_seconds,
         },
-        estimated_for: None,
-        estimated: None,
+        estimated_for: spec.map(|spec| spec.name.as_str()),
+        estimated: spec.and_then(|spec| GroupEstimate::new(spec, layer, layers)),
     };
     Ok((proof, times_by_kernel(&times)))
 }

@@ -13,7 +13,7 @@ mod kernels;
 mod proofs;
 mod rates;
 
-pub use default_proof::{DefaultProof, GroupTimes, KernelTimes};
+pub use default_proof::{DefaultProof, GroupEstimate, GroupTimes, KernelTimes};
 pub use indices::indexed_scores;
 pub use rates::{Rates, UploadRates};
 

@@ -32,6 +32,7 @@ pub(super) const TOY_SECURITY: SecurityParams = SecurityParams {
     g_seed: 3,
     g_fold: 2,
     g_query: 4,
+    ..SecurityParams::standard(1)
 };
 /// Stands for the digest of a model's manifest.
 pub(super) const MANIFEST: [u8; 32] = [7; 32];

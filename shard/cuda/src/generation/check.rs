@@ -12,7 +12,7 @@ use obelysk_model::infer::int16::accelerator::{GenerationError, Offload};
 use obelysk_model::infer::int16::score::{GivenCompletion, MAX_TOP_LOGPROBS, ScoreError};
 use obelysk_model::infer::int16::stage::{Chunk, Prefix, Stage};
 use obelysk_model::toy::{self, Int16Toy};
-use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, LayerFeatures, QkNorm};
+use obelysk_protocol::circuit::descriptor::{Int16Model, LayerFeatures, QkNorm};
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::circuit::{Sampling, segment_count};
 use std::sync::Arc;
@@ -59,7 +59,7 @@ impl Check {
     ];
 
     fn applies_to(self, model: &Int16Model) -> bool {
-        let mut features = model.layers.iter().map(Int16Layer::features);
+        let mut features = model.layers.iter().map(|layer| &layer.features);
         match self {
             Self::Plain => true,
             Self::DenseFeatures => model.has_layer_features(),

@@ -10,10 +10,9 @@ use super::layout::{Offsets, layers_of, stride};
 use super::rank::Caches;
 use super::state;
 use bytemuck::{Pod, Zeroable};
-use obelysk_model::infer::int16::accelerator::Overflow;
-use obelysk_model::infer::int16::accelerator::{CacheId, Row, TokenRequest};
+use obelysk_model::infer::int16::accelerator::{CacheId, Overflow, Row, TokenRequest};
 use obelysk_model::infer::int16::decode::rotations_of;
-use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, LayerParams};
+use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -147,7 +146,7 @@ struct KernelRow {
 pub(super) struct InputLayout<'a> {
     pub shape: PassShape,
     /// The layers among the segments.
-    pub layers: Vec<LayerParams<'a>>,
+    pub layers: Vec<&'a Int16Layer>,
     /// The size of the upload.
     pub bytes: usize,
 
@@ -179,7 +178,7 @@ impl<'a> InputLayout<'a> {
     pub fn new(model: &'a Int16Model, shape: PassShape) -> Self {
         let indices = layers_of(model, &shape.segments);
         let has_norm = shape.has_host_input && model.shares_norm(indices.start);
-        let layers: Vec<_> = (model.layers[indices].iter().map(Int16Layer::unpack)).collect();
+        let layers: Vec<_> = (model.layers[indices].iter()).collect();
         let width = model.width as usize;
         let input_width = if shape.segments.start == 0 { 1 } else { width };
         let experts = layers.iter().filter_map(|layer| layer.features.experts);

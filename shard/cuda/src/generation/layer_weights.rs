@@ -12,7 +12,7 @@ use crate::DeviceError;
 use obelysk_model::biases::Biases;
 use obelysk_model::gains;
 use obelysk_protocol::circuit::descriptor::{
-    Bias, Experts, FeatureMatrix, Int16Model, LayerFeatures, LayerParams,
+    Bias, Experts, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures,
 };
 use obelysk_protocol::circuit::int16::SigmoidTable;
 use std::ops::Range;
@@ -72,12 +72,7 @@ fn sigmoid_arrays(features: &LayerFeatures) -> Option<[&[i32]; 3]> {
 }
 
 impl LayerLayout {
-    pub fn new(
-        offsets: &mut Offsets,
-        model: &Int16Model,
-        slice: Slice,
-        spec: &LayerParams<'_>,
-    ) -> Self {
+    pub fn new(offsets: &mut Offsets, model: &Int16Model, slice: Slice, spec: &Int16Layer) -> Self {
         let size = Dimensions::of(model, slice);
         let features = &spec.features;
         let branch = |offsets: &mut Offsets, inputs, matrices| BranchLayout {
@@ -140,7 +135,7 @@ impl LayerLayout {
 pub(super) struct LayerWeights<'a> {
     pub model: &'a Int16Model,
     pub size: Dimensions,
-    pub spec: &'a LayerParams<'a>,
+    pub spec: &'a Int16Layer,
     pub heads: &'a HeadChannels,
     pub biases: Biases,
 }
@@ -173,8 +168,8 @@ impl LayerWeights<'_> {
         } = *self;
         let [queries, keys, values] = self.heads.qkv.each_ref().map(|heads| &heads.stored);
         let biases = [
-            queries.select(self.biases.hidden_or(Bias::Q, spec.q_bias)),
-            keys.select(self.biases.hidden_or(Bias::K, spec.k_bias)),
+            queries.select(self.biases.hidden_or(Bias::Q, &spec.q_bias)),
+            keys.select(self.biases.hidden_or(Bias::K, &spec.k_bias)),
             values.select(&spec.features.v_bias),
         ];
         to.values(layout.qkv.bias, &biases.concat())?;
@@ -240,7 +235,7 @@ impl LayerWeights<'_> {
     ) -> Result<(), DeviceError> {
         let Self { spec, size, .. } = *self;
         let channels = Indices::from(layout.channels.clone());
-        to.values(layout.activation, spec.activation)?;
+        to.values(layout.activation, &spec.activation)?;
         let biases = [&spec.down.bias, self.biases.hidden(Bias::Down)];
         self.branch(to, &layout.down, FeatureMatrix::DownGain, biases)?;
         // A dense block is stored like a single expert.
@@ -258,7 +253,7 @@ impl LayerWeights<'_> {
         }
         let Some(router) = layout.router else {
             // A dense block does not read the biases of the up projection.
-            let bias = self.biases.hidden_or(Bias::Gate, spec.gate_bias);
+            let bias = self.biases.hidden_or(Bias::Gate, &spec.gate_bias);
             return to.values(layout.gate_and_up.bias, &channels.select(bias));
         };
         if let Some((offset, arrays)) = layout.sigmoids.zip(sigmoid_arrays(&spec.features)) {

@@ -10,7 +10,7 @@ use super::resident::{Indices, Uploader};
 use super::weights::Planes;
 use crate::DeviceError;
 use obelysk_model::infer::int16::accelerator::Overflow;
-use obelysk_protocol::circuit::descriptor::{FeatureMatrix, Int16Model, LayerParams};
+use obelysk_protocol::circuit::descriptor::{FeatureMatrix, Int16Layer, Int16Model};
 
 /// The arrays of an output gate.
 pub(super) struct GateLayout {
@@ -24,7 +24,7 @@ impl GateLayout {
     pub fn new(
         offsets: &mut Offsets,
         model: &Int16Model,
-        spec: &LayerParams<'_>,
+        spec: &Int16Layer,
         channels: usize,
     ) -> Self {
         Self {
@@ -42,7 +42,7 @@ impl LayerWeights<'_> {
         layout: &GateLayout,
         channels: &Indices,
     ) -> Result<(), DeviceError> {
-        to.values(layout.activation, self.spec.activation)?;
+        to.values(layout.activation, &self.spec.activation)?;
         to.stack(
             layout.planes,
             &[(FeatureMatrix::OutputGate.name(), channels)],

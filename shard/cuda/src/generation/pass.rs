@@ -24,7 +24,7 @@ use super::workspace::Workspace;
 use crate::DeviceError;
 use obelysk_model::infer::int16::accelerator::Overflow;
 use obelysk_protocol::circuit::descriptor::{
-    Int16Model, Latents, LayerFeatures, LayerParams, NormSpec, PostNorm, ResidualProjection,
+    Int16Layer, Int16Model, Latents, LayerFeatures, NormSpec, PostNorm, ResidualProjection,
 };
 
 /// A forward pass whose inputs are on the GPU.
@@ -51,7 +51,7 @@ struct Stream {
 /// The layer that a pass is running.
 pub(super) struct Layer<'a> {
     pub index: usize,
-    pub spec: &'a LayerParams<'a>,
+    pub spec: &'a Int16Layer,
     pub weights: &'a Buffer,
     /// The layer's place in the pages of KV caches.
     cache_layer: usize,
@@ -222,7 +222,7 @@ impl Launcher<'_> {
         index: usize,
         mut stream: Stream,
     ) -> Result<(), DeviceError> {
-        let spec = &self.model.layers[index].unpack();
+        let spec = &self.model.layers[index];
         let layer = &Layer {
             index,
             spec,
@@ -250,11 +250,11 @@ impl Launcher<'_> {
             let is_last = layout.feed_forward.is_none();
             let addition = Addition {
                 layout: branch,
-                spec: spec.o,
+                spec: &spec.o,
                 post_norm: post_norm(0),
                 stream,
                 stream_shift,
-                next_norm: if is_last { next_norm } else { spec.ffn_norm },
+                next_norm: if is_last { next_norm } else { &spec.ffn_norm },
                 digits: if is_last { next_digits } else { norm },
             };
             self.add_branch(layer, &addition)?;

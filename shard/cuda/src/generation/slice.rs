@@ -139,7 +139,7 @@ impl WeightCounts {
         let group = model.order().group() as u64;
         let mut counts = Self::default();
         for layer in &model.layers {
-            let spec = layer.unpack();
+            let spec = layer;
             if spec.has_attention() {
                 let inputs = spec.attention_inputs(model) as u64;
                 // The output projection, and any gate, have a row of the stream for each channel.

@@ -144,7 +144,7 @@ impl SegmentLayout {
                 })
             }
             Some(Some(spec)) => {
-                let layout = LayerLayout::new(offsets, model, slice, &spec.unpack());
+                let layout = LayerLayout::new(offsets, model, slice, spec);
                 SegmentArrays::Layer(Box::new(layout))
             }
             Some(None) => SegmentArrays::Head(HeadLayout {
@@ -179,7 +179,7 @@ impl SegmentLayout {
                 let layer = LayerWeights {
                     model,
                     size,
-                    spec: &model.layers[self.segment - 1].unpack(),
+                    spec: &model.layers[self.segment - 1],
                     heads,
                     biases: Biases::from_weights(uploader.weights),
                 };

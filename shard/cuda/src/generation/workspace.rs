@@ -8,7 +8,7 @@ use super::kernels::SQUARE_LIMBS;
 use super::layout::{Dimensions, Offsets, layers_of, stride};
 use super::slice::Slice;
 use crate::DeviceError;
-use obelysk_protocol::circuit::descriptor::{Int16Model, LayerParams};
+use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -40,7 +40,7 @@ struct RowSizes {
 }
 
 impl RowSizes {
-    fn new(model: &Int16Model, slice: Slice, layers: &[LayerParams<'_>]) -> Self {
+    fn new(model: &Int16Model, slice: Slice, layers: &[&Int16Layer]) -> Self {
         let size = Dimensions::of(model, slice);
         // The projections into the stream have two columns for each row.
         let mut most = Self {
@@ -63,8 +63,12 @@ impl RowSizes {
             most.digits = most.digits.max(stride(latents.width()));
             most.accumulators = most.accumulators.max(latents.width());
         }
-        let dense_blocks: Vec<_> = layers.iter().filter_map(LayerParams::dense_block).collect();
-        for layer in (layers.iter().chain(&dense_blocks)).filter(|layer| layer.has_feed_forward()) {
+        let dense_blocks: Vec<_> = layers
+            .iter()
+            .filter_map(|layer| layer.dense_block())
+            .collect();
+        let blocks = layers.iter().copied().chain(&dense_blocks);
+        for layer in blocks.filter(|layer| layer.has_feed_forward()) {
             let inner = slice.channels(layer.inner_width(model) as usize).len();
             let experts = layer.features.experts;
             let routes = experts.map_or(0, |experts| experts.active as usize);

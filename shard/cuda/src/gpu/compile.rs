@@ -129,7 +129,7 @@ pub fn compile(text: &str, target: &str) -> Result<Image, DeviceError> {
 }
 
 /// Compiles like [`compile`], and returns the compiler's log.
-pub(crate) fn log(text: &str, target: &str, options: &[String]) -> Result<String, DeviceError> {
+pub fn log(text: &str, target: &str, options: &[String]) -> Result<String, DeviceError> {
     Ok(Program::compile(text, target, options)?.log())
 }
 

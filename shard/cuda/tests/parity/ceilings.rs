@@ -2,7 +2,6 @@
 //! they do not.
 
 use crate::devices::{host, host_with_source};
-use obelysk_cuda::host::UNOPTIMISED;
 use obelysk_cuda::{BenchmarkSize, CudaBackend, Device, DeviceError, source};
 
 /// A minimal workload that still has more than one block.
@@ -44,7 +43,7 @@ fn benchmark_with_wrong_results_reports_an_error() {
         assert!(source::text().contains(original), "{original}");
         let faulty = host_with_source(
             &backend.device().launched(),
-            &[UNOPTIMISED, &source::text().replace(original, mutated)].concat(),
+            &source::text().replace(original, mutated),
             0,
         );
         assert!(

@@ -4,8 +4,6 @@
 use crate::circuits::{default_decoder, default_input, with_long_rows};
 use crate::devices::host;
 use crate::end_to_end::{TOY_SECURITY, prove_and_verify};
-use obelysk_cuda::counts::{Counts, SegmentCounts, prove_counted};
-use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, Device as _};
 use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_model::toy::{self, Int16Toy};
@@ -17,6 +15,8 @@ use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_shard::job::LoadedModel;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::registration::{Codewords, register};
+use obelysk_test_gpu::counts::{SegmentCounts, prove_counted};
+use obelysk_test_gpu::host::{Counts, Host};
 
 /// Registers and proves the model on the device. Returns the proof and each segment's counts.
 pub fn prove_and_count(

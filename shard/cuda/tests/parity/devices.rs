@@ -3,8 +3,8 @@
 
 use obelysk_cuda::gpu::{Gpu, probe};
 use obelysk_cuda::groups::form_groups;
-use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, DeviceError, source};
+use obelysk_test_gpu::host::Host;
 use std::collections::BTreeSet;
 use std::path::Path;
 

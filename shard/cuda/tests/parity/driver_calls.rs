@@ -3,13 +3,14 @@
 
 use crate::counts::one_layer;
 use obelysk_cuda::CudaBackend;
-use obelysk_cuda::counts::{BUDGET_BYTES, count_driver_calls};
-use obelysk_cuda::host::Host;
+use obelysk_cuda::estimate::DEFAULT_BUDGET_BYTES;
 use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_shard::job::LoadedModel;
 use obelysk_shard::registration::register;
+use obelysk_test_gpu::counts::count_driver_calls;
+use obelysk_test_gpu::host::Host;
 
 /// Upper bounds on what a layer asks of its device.
 struct Budget {
@@ -32,7 +33,7 @@ fn assert_within_budget(
     let (model, input) = one_layer("llama3-8b", build_model);
     let security = SecurityParams::standard(model.descriptor.blowup_log());
     let dir = tempfile::tempdir().unwrap();
-    let new_backend = || CudaBackend::new(Host::counting().with_budget(BUDGET_BYTES));
+    let new_backend = || CudaBackend::new(Host::counting().with_budget(DEFAULT_BUDGET_BYTES));
     let registered = register::<Blake2s, _>(
         &new_backend(),
         &model,

@@ -2,7 +2,7 @@
 
 use crate::devices::{cache_folder, host};
 use obelysk_cuda::device::{Arg, Device, DeviceError, LaunchShape};
-use obelysk_cuda::host::Host;
+use obelysk_test_gpu::host::Host;
 
 /// Test kernels. In `neighbour`, each thread reads its neighbour's value; `BARRIER` is a
 /// placeholder for the code between the write and the read.

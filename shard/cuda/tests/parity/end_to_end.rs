@@ -9,7 +9,6 @@ use crate::circuits::{
 };
 use crate::devices::{LINK_NEVER_FAILS, gpu, group, host};
 use crate::hidden::assert_no_cpu_columns;
-use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, Device, DeviceError, attempt};
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_model::{IntegerModel, infer};
@@ -27,6 +26,7 @@ use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::{ProverDevice, prove_across_devices, prove_with_mode};
 use obelysk_shard::registration::{Codewords, register_with_codewords};
 use obelysk_test_driver::is_active as is_stand_in;
+use obelysk_test_gpu::host::Host;
 
 /// Few queries and proof-of-work bits (`g_*`), so that toy proofs are fast. Not secure.
 pub const TOY_SECURITY: SecurityParams = SecurityParams {
@@ -34,6 +34,7 @@ pub const TOY_SECURITY: SecurityParams = SecurityParams {
     g_seed: 3,
     g_fold: 2,
     g_query: 4,
+    ..SecurityParams::standard(1)
 };
 
 /// Registers the model, proves the input, verifies the proof and returns its bytes.

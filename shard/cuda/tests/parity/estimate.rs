@@ -4,11 +4,12 @@
 use crate::devices::{cache_folder, host};
 use obelysk_cuda::CudaBackend;
 use obelysk_cuda::device::{Arg, Device as _, LaunchShape};
-use obelysk_cuda::estimate::{Estimate, GpuSpec, SampleGroup, Tracer, estimate_group};
+use obelysk_cuda::estimate::{GpuSpec, SampleGroup};
 use obelysk_model::preset;
 use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_shard::kernels::{CodeShape, CommitKernels as _};
 use obelysk_shard::prover::group_tree::QueryPositions;
+use obelysk_test_gpu::estimate::{Estimate, Tracer, estimate_group};
 
 /// Number of kernels printed, slowest first.
 const PRINTED_KERNELS: usize = 40;

@@ -5,7 +5,6 @@ use crate::circuits::{default_input, int16_decoders, with_long_rows};
 use crate::devices::{host, host_with_source};
 use crate::end_to_end::TOY_SECURITY;
 use crate::hidden::HiddenModel;
-use obelysk_cuda::host::UNOPTIMISED;
 use obelysk_cuda::{CudaBackend, DeviceError, attempt, source};
 use obelysk_model::infer::int16;
 use obelysk_model::toy;
@@ -89,7 +88,7 @@ fn a_wrong_kernel_is_a_gpu_fault_and_a_wrong_input_is_not() {
     };
     let text = MUTATIONS
         .into_iter()
-        .fold([UNOPTIMISED, source::text()].concat(), mutate);
+        .fold(source::text().to_owned(), mutate);
     let faulty = CudaBackend::new(host_with_source(&sound.device().launched(), &text, 0));
     for (segment, state) in ends {
         assert_gpu_fault(attempt(|| {

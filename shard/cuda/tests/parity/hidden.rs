@@ -6,7 +6,6 @@ use crate::devices::host;
 use crate::end_to_end::TOY_SECURITY;
 use crate::segments::ALL_HIDDEN;
 use obelysk_cuda::CudaBackend;
-use obelysk_cuda::host::Host;
 use obelysk_model::IntegerModel;
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::PublicInput;
@@ -18,6 +17,7 @@ use obelysk_protocol::verifier::text::TextOpening;
 use obelysk_shard::hiding::{self, HidingProver, ProofKeys, SharedKeys};
 use obelysk_shard::job::{Backend, JobError};
 use obelysk_shard::kernels::simd::Simd;
+use obelysk_test_gpu::host::Host;
 use tempfile::TempDir;
 
 /// A toy model with hidden weights and biases, registered on the CPU.

@@ -5,8 +5,7 @@ use crate::devices::{LINK_NEVER_FAILS, gpu, group, host};
 use crate::end_to_end::TOY_SECURITY;
 use crate::hidden::assert_no_cpu_columns;
 use crate::rng::Rng;
-use obelysk_cuda::estimate::{BlankGroup, GroupEvent, SampleGroup};
-use obelysk_cuda::host::Host;
+use obelysk_cuda::estimate::{GroupEvent, SampleGroup};
 use obelysk_cuda::{CudaBackend, Device, attempt};
 use obelysk_model::infer::BatchGenerator;
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
@@ -23,7 +22,7 @@ use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{check_proof, verify_reduced};
-use obelysk_protocol::verifier::groups::{Groups, ProofLayout, choose};
+use obelysk_protocol::verifier::groups::{Groups, choose};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_shard::continued::{TextState, prove_chain};
 use obelysk_shard::group::{GroupProver, HiddenState};
@@ -37,6 +36,8 @@ use obelysk_shard::prover::commitment::CommittedValues;
 use obelysk_shard::prover::group_tree::{GroupTree, QueryPositions};
 use obelysk_shard::prover::joint_tree::JointTreeBuilder;
 use obelysk_shard::registration::register_groups;
+use obelysk_test_gpu::estimate::BlankGroup;
+use obelysk_test_gpu::host::Host;
 use std::ops::Range;
 use std::sync::Mutex;
 use tempfile::TempDir;
@@ -222,7 +223,7 @@ impl GroupedJob {
 
 /// Returns the roots and the output of the first group, whose two layers are merged.
 pub fn commit_merged<B: Backend>(backend: &B, job: &GroupedJob) -> (Vec<[u8; 32]>, Vec<i32>) {
-    let layout = ProofLayout::new(&job.registered, &job.input);
+    let layout = job.registered.layout(job.input.tokens());
     let group = &layout.groups()[0];
     assert_eq!(group.spans(), [0..1, 1..3]);
     let model = &job.load::<Blake2s, B>();
@@ -333,7 +334,7 @@ pub fn prove_links<B: Backend>(backend: &B, job: &GroupedJob, links: &[Range<usi
 #[test]
 fn states_match_the_cpu_whatever_the_dropped_rows_of_the_input_hold() {
     fn forward<B: Backend>(backend: &B, job: &GroupedJob, group: usize, state: &[i32]) -> Vec<i32> {
-        let layout = ProofLayout::new(&job.registered, &job.input);
+        let layout = job.registered.layout(job.input.tokens());
         let model = &job.load::<Blake2s, B>();
         let devices = [ProverDevice { backend, model }];
         let prover = GroupProver::new(&devices, &layout.groups()[group]).unwrap();
@@ -444,7 +445,7 @@ fn proof_with_bounded_rows_matches_the_cpu_on_a_gpu() {
     let job = GroupedJob::new::<Blake2s>(model, input, &[2, 1]);
     let expected = job.prove::<Blake2s, _>(&[Simd::default()]);
     // The toy's low security is the last thing that the verifier checks.
-    let verdict = check_proof::<Blake2s>(&(&job.registered).into(), &expected, None);
+    let verdict = check_proof::<Blake2s>(&job.registered, &expected, None);
     assert!(
         matches!(verdict, Err(VerifyError::Security { .. })),
         "{verdict:?}"

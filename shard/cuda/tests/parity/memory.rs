@@ -4,14 +4,14 @@ use obelysk_cuda::CudaBackend;
 use obelysk_cuda::budget::{
     CpuReason, GenerationPlace, GroupMemory, Machine, MemoryPlan, ModelMemory, ProvingWeights,
 };
-use obelysk_cuda::estimate::BlankGroup;
 use obelysk_cuda::gpu::preset::find;
-use obelysk_cuda::host::Host;
 use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_model::{WeightSource as _, preset};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::verifier::groups::{Groups, choose};
+use obelysk_test_gpu::estimate::BlankGroup;
+use obelysk_test_gpu::host::Host;
 
 /// A model's default registration, and a text of zeros, which is what a counting device generates.
 pub struct BlankJob {

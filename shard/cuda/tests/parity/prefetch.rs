@@ -3,9 +3,7 @@
 
 use crate::circuits::{default_decoder, default_input};
 use crate::end_to_end::TOY_SECURITY;
-use obelysk_cuda::counts::Counts;
 use obelysk_cuda::device::{Arg, DeviceInfo, LaunchShape};
-use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, Device, DeviceError, attempt};
 use obelysk_model::IntegerModel;
 use obelysk_protocol::transcript::Blake2s;
@@ -15,6 +13,7 @@ use obelysk_shard::job::{JobError, LoadedModel};
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::{ProverDevice, prove_across_devices};
 use obelysk_shard::registration::{Codewords, oracle_path, register_with_codewords, weight_stack};
+use obelysk_test_gpu::host::{Counts, Host};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::ThreadId;

@@ -4,7 +4,7 @@
 use crate::devices::{cache_folder, host};
 use crate::proof::{check_chip, random_columns};
 use crate::rng::Rng;
-use obelysk_cuda::estimate::{GpuSpec, Tracer};
+use obelysk_cuda::estimate::GpuSpec;
 use obelysk_cuda::{CudaBackend, Device};
 use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_model::{WeightSource as _, preset};
@@ -13,6 +13,7 @@ use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::circuit::{self, PublicInput, Sequence, exp_tables};
 use obelysk_protocol::field::QM31;
 use obelysk_shard::kernels::proof::ProofKernels as _;
+use obelysk_test_gpu::estimate::Tracer;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// log2 of the number of rows to which columns and chips are cut.

@@ -8,8 +8,7 @@ use crate::end_to_end::{TOY_SECURITY, prove_and_verify};
 use crate::hidden::assert_no_cpu_columns;
 use crate::layer_groups::{decoded_input, penalised_decoding};
 use crate::layers::assert_same_columns;
-use obelysk_cuda::counts::BUDGET_BYTES;
-use obelysk_cuda::host::Host;
+use obelysk_cuda::estimate::DEFAULT_BUDGET_BYTES;
 use obelysk_cuda::{CudaBackend, Device};
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
@@ -33,6 +32,7 @@ use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::kernels::{CommitKernels, Masks};
 use obelysk_shard::registration::{Codewords, weight_stack};
 use obelysk_shard::witness::{self, decoder, encoder};
+use obelysk_test_gpu::host::Host;
 
 /// The vocabulary of Llama 3.
 const LARGE_VOCAB: u32 = 128_256;
@@ -547,7 +547,7 @@ fn embedding_and_head_copy_nothing_for_each_logit() {
     };
     let job = Int16Job::new(&model, input, None);
     for (segment, state_len) in [(0, 0), (2, 16 << 10)] {
-        let backend = CudaBackend::new(Host::counting().with_budget(BUDGET_BYTES));
+        let backend = CudaBackend::new(Host::counting().with_budget(DEFAULT_BUDGET_BYTES));
         assert!(
             job.on_device(&backend, segment, &vec![0; state_len])
                 .is_ok()
@@ -556,7 +556,7 @@ fn embedding_and_head_copy_nothing_for_each_logit() {
         println!("witness of segment {segment}: {counts:?}");
         assert!(counts.launches <= 22 && counts.copied_bytes() <= 8 << 20);
     }
-    let device = Host::counting().with_budget(BUDGET_BYTES);
+    let device = Host::counting().with_budget(DEFAULT_BUDGET_BYTES);
     let (_, segments) = prove_and_count(device, model.clone(), &job.input, TOY_SECURITY);
     for counts in [segments[0].counts, segments[2].counts] {
         println!("whole proof: {counts:?}");

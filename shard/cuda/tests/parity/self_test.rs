@@ -5,9 +5,9 @@ use crate::devices::{LINK_NEVER_FAILS, group, host, host_with_source};
 use crate::{batches, ceilings, commit, layers, proof};
 use obelysk_cuda::full_check::{all_kernels, check_group};
 use obelysk_cuda::groups::form_group;
-use obelysk_cuda::host::{Host, UNOPTIMISED};
 use obelysk_cuda::metered::Metered;
 use obelysk_cuda::{CudaBackend, DeviceError, is_responsive, self_test, source};
+use obelysk_test_gpu::host::Host;
 use obelysk_test_support::sample;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -41,7 +41,7 @@ fn self_test_accepts_a_device_only_if_it_matches_the_cpu() {
         assert!(source::text().contains(original), "{original}");
         let faulty = host_with_source(
             &device.launched(),
-            &[UNOPTIMISED, &source::text().replace(original, mutated)].concat(),
+            &source::text().replace(original, mutated),
             0,
         );
         assert!(

@@ -3,9 +3,7 @@
 
 use crate::counts::one_layer;
 use crate::devices::LINK_NEVER_FAILS;
-use obelysk_cuda::counts::{Counts, prove_counted_by_gpu};
 use obelysk_cuda::groups::{form_groups, gpus_per_segment};
-use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, Device as _};
 use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_model::{WeightSource as _, preset};
@@ -14,6 +12,8 @@ use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_shard::job::LoadedModel;
 use obelysk_shard::registration::{Codewords, register_with_codewords};
+use obelysk_test_gpu::counts::prove_counted_by_gpu;
+use obelysk_test_gpu::host::{Counts, Host};
 
 /// Memory budget for buffers on a 24 GB GPU.
 const BUDGET: usize = 21 << 30;

@@ -3,13 +3,14 @@
 
 use crate::devices::{cache_folder, host, host_with_source};
 use crate::rng::Rng;
-use obelysk_cuda::estimate::{GpuSpec, Tracer};
+use obelysk_cuda::estimate::GpuSpec;
 use obelysk_cuda::{CudaBackend, Device, source};
 use obelysk_protocol::circuit::segment::MatrixShape;
 use obelysk_protocol::masks::Key;
 use obelysk_shard::kernels::proof::{ProofKernels as _, ResidentWeights};
 use obelysk_shard::kernels::reference::Reference;
 use obelysk_shard::kernels::{CodeShape, CommitKernels as _, Masks};
+use obelysk_test_gpu::estimate::Tracer;
 
 /// Checks products with weights of two digits. The sizes end inside a thread block, a warp and a
 /// stage, and one case has planes that are not aligned.

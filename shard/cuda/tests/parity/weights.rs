@@ -4,7 +4,6 @@
 use crate::devices::host;
 use crate::rng::Rng;
 use obelysk_cuda::device::{Arg, DeviceInfo, LaunchShape};
-use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, Device, DeviceError};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};
@@ -12,6 +11,7 @@ use obelysk_shard::kernels::reference::Reference;
 use obelysk_shard::kernels::{CodeShape, Masks};
 use obelysk_shard::prover::commitment::ByteRows;
 use obelysk_shard::registration::{EncodeTask, WeightEncoder as _};
+use obelysk_test_gpu::host::Host;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 fn task(h: u32, rows: usize, digits: usize) -> EncodeTask {

@@ -37,10 +37,8 @@ pub struct Extras {
     /// Whether only the layers with a window have those sinks.
     pub(crate) sinks_need_window: bool,
     /// Factor on the values of attention.
-    #[doc(hidden)]
     pub value_scale: f64,
     /// How each transformer layer stores its experts. Empty if all do so as the family's layout says.
-    #[doc(hidden)]
     pub stored_experts: Vec<ExpertLayout>,
     /// See [`DecoderSpec::clamped_swiglu`].
     pub clamped_swiglu: Option<ClampedSwiglu>,
@@ -53,7 +51,6 @@ pub struct Extras {
     /// The sizes of latent attention, if the model has it.
     pub latents: Option<LatentSpec>,
     /// The delta rule of a hybrid.
-    #[doc(hidden)]
     pub hybrid: Option<Hybrid>,
     /// Whether each head of the values is normalised, without gains.
     pub has_value_norm: bool,
@@ -62,7 +59,6 @@ pub struct Extras {
     /// Factor on the outputs of the routed experts.
     pub expert_scale: f64,
     /// The inner width of a dense block beside each layer's experts. Needs post-norms.
-    #[doc(hidden)]
     pub dense_block: Option<usize>,
 }
 
@@ -102,7 +98,6 @@ impl DecoderSpec {
 
     /// Returns the configuration of a model that has only the dense block, without the experts
     /// beside it. A model without such a block stays as it is.
-    #[doc(hidden)]
     #[must_use]
     pub fn dense_block_config(&self) -> Self {
         let mut config = self.clone();
@@ -120,7 +115,6 @@ impl DecoderSpec {
     }
 
     /// Returns whether layer `l` has attention with sinks.
-    #[doc(hidden)]
     pub fn layer_has_sinks(&self, l: usize) -> bool {
         let has_window = matches!(self.windows.get(l), Some(Some(_)));
         self.has_sinks() && self.has_attention(l) && (has_window || !self.extras.sinks_need_window)

@@ -21,7 +21,6 @@ pub struct StoredHeads {
     /// Whether the keys' projection also gives the values.
     pub keys_are_values: bool,
     /// Channels of a value head, unless the model has latents.
-    #[doc(hidden)]
     pub value_dim: usize,
 }
 

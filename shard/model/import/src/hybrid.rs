@@ -134,7 +134,6 @@ impl Hybrid {
     }
 }
 
-#[doc(hidden)]
 impl DecoderSpec {
     /// Returns whether the model is a hybrid. All its layers are then sliced.
     #[must_use]

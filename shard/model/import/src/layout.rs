@@ -8,7 +8,6 @@ pub struct Layout {
     /// Whether `qkv_proj` holds the queries, keys and values.
     pub has_fused_qkv: bool,
     /// Whether `self_attn.indexer` may hold tensors that choose keys, which are left out.
-    #[doc(hidden)]
     pub has_indexer: bool,
     /// Whether `attention_bias` also gives the output projection a bias.
     pub has_output_bias: bool,
@@ -24,10 +23,8 @@ pub struct Layout {
     /// The expert that every token uses.
     pub shared_expert: DenseLayout,
     /// The projection whose sigmoid multiplies that expert's output, if there is one.
-    #[doc(hidden)]
     pub shared_gate: Option<&'static str>,
     /// Whether the delta rule's input projections are two tensors, grouped by key head.
-    #[doc(hidden)]
     pub has_fused_delta: bool,
     /// The module that scores the experts.
     pub router: &'static str,

@@ -12,7 +12,6 @@
 //! `obelysk-sdk`.
 #![deny(unsafe_code)]
 
-#[doc(hidden)]
 pub mod adapter;
 mod byte_source;
 pub mod chat;
@@ -27,22 +26,18 @@ mod families;
 pub mod fetch;
 mod fields;
 mod files;
-#[doc(hidden)]
 pub mod generation;
 pub mod heads;
-#[doc(hidden)]
 pub mod hybrid;
 pub mod layout;
 pub mod multimodal;
 pub mod names;
 pub mod preset;
-#[doc(hidden)]
 pub mod quantised;
 mod released_families;
 mod rope;
 pub mod sentence;
 pub mod slices;
-#[doc(hidden)]
 pub mod spellings;
 mod tokenizer;
 pub mod unpacked;
@@ -59,7 +54,6 @@ pub use families::decoder_architectures;
 pub use files::read_json;
 pub use multimodal::omits_vision_tower;
 pub use quantised::dequantised_from;
-#[doc(hidden)]
 pub use released_families::is_new_family;
 pub use sentence::SentenceSettings;
 pub use tokenizer::{MISTRAL_PATTERN, QWEN2_PATTERN, SPACE_MARKER, TextTokenizer};

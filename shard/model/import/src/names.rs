@@ -33,7 +33,6 @@ pub fn canonical_name(stored: &str) -> String {
 
 /// Returns whether a float matrix of this canonical name is stored as `[inputs, outputs]`, as in
 /// GPT-2's layers.
-#[doc(hidden)]
 pub fn is_stored_by_input(name: &str) -> bool {
     name.starts_with("transformer.h.")
 }

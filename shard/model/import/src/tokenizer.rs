@@ -221,7 +221,6 @@ impl TextTokenizer {
 
     /// Returns this tokenizer with the files that releases before 0.2.2 stored, if those lack its end
     /// token or the template of `chat_template.json`. It gives the same token ids.
-    #[doc(hidden)]
     #[must_use]
     pub fn uncorrected(&self) -> Option<Self> {
         let rewritten = resolve::RewrittenFiles {

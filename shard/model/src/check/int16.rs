@@ -20,7 +20,7 @@ use crate::wide;
 use gains::{checked_gains, max_normed_score};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{
-    Bias, DenseBlock, Int16Model, LayerParams, NormSpec, ResidualProjection,
+    Bias, DenseBlock, Int16Layer, Int16Model, NormSpec, ResidualProjection,
 };
 use obelysk_protocol::circuit::encode::{MAX_CHANNELS, MAX_LAYERS, MAX_NAME, MAX_VOCAB};
 use obelysk_protocol::circuit::int16::{
@@ -115,7 +115,7 @@ pub(crate) fn check_segment_numbered(
         }
         Some(Some(layer)) => check_layer(
             descriptor,
-            &layer.unpack(),
+            layer,
             &LayerMatrices::new(descriptor, layer, &weights.matrices),
             &hidden_biases,
             &format!("layer {}", number - 1),
@@ -177,7 +177,7 @@ fn check_padding(at: &str, matrix: &Matrix, inputs: usize, outputs: usize) -> Ch
 /// Checks the queries, keys, values and scores.
 fn check_attention(
     descriptor: &Int16Model,
-    layer: &LayerParams<'_>,
+    layer: &Int16Layer,
     layer_matrices: &LayerMatrices<'_, Matrix>,
     hidden_biases: &Biases,
     at: &str,
@@ -191,8 +191,8 @@ fn check_attention(
     }
     let qk_norm = features.qk_norm;
     let [q, k, v] = layer_matrices.qkv();
-    let q_bias = hidden_biases.hidden_or(Bias::Q, layer.q_bias);
-    let k_bias = hidden_biases.hidden_or(Bias::K, layer.k_bias);
+    let q_bias = hidden_biases.hidden_or(Bias::Q, &layer.q_bias);
+    let k_bias = hidden_biases.hidden_or(Bias::K, &layer.k_bias);
     check_norm_reader(&format!("{at} q"), q, q_bias, READER_TOP)?;
     check_norm_reader(&format!("{at} k"), k, k_bias, READER_TOP)?;
     check_norm_reader(&format!("{at} v"), v, &features.v_bias, READER_TOP)?;
@@ -237,7 +237,7 @@ fn check_attention(
 
 fn check_layer(
     descriptor: &Int16Model,
-    layer: &LayerParams<'_>,
+    layer: &Int16Layer,
     layer_matrices: &LayerMatrices<'_, Matrix>,
     hidden_biases: &Biases,
     at: &str,
@@ -258,7 +258,7 @@ fn check_layer(
             descriptor,
             &format!("{at} o"),
             layer_matrices.o(),
-            layer.o,
+            &layer.o,
             hidden_biases.hidden_or(Bias::O, &layer.o.bias),
             &reach,
             None,
@@ -284,7 +284,7 @@ fn check_layer(
     let gate = check_norm_reader(
         &format!("{at} gate"),
         layer_matrices.gate(),
-        hidden_biases.hidden_or(Bias::Gate, layer.gate_bias),
+        hidden_biases.hidden_or(Bias::Gate, &layer.gate_bias),
         READER_TOP,
     )?;
     let up = if layer.gated.is_some() {
@@ -297,7 +297,7 @@ fn check_layer(
             descriptor,
             &format!("{at} down"),
             layer_matrices.down(),
-            layer.down,
+            &layer.down,
             hidden_biases.hidden_or(Bias::Down, &layer.down.bias),
             &down_input_bounds(layer, &gate, &up),
             block_reach,
@@ -419,7 +419,7 @@ pub(crate) fn reader_bound(row: &[i16]) -> i64 {
 
 /// Returns the largest magnitude of each input of the down projection, given the bounds on the gate
 /// and up projections.
-pub(crate) fn down_input_bounds(layer: &LayerParams<'_>, gate: &[i64], up: &[i64]) -> Vec<i64> {
+pub(crate) fn down_input_bounds(layer: &Int16Layer, gate: &[i64], up: &[i64]) -> Vec<i64> {
     // The activation table covers all 16-bit inputs, so its middle entry is for the input zero.
     let middle = 1usize << 15;
     // Entry `d` is the largest activation magnitude over all inputs within distance `d` of zero.

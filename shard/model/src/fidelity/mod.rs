@@ -1,7 +1,6 @@
 //! Measures how far the integer model is from the float model, on text that was not used for
 //! calibration.
 
-#[doc(hidden)]
 pub mod by_length;
 mod classifier;
 pub(crate) mod decoder;

@@ -4,7 +4,6 @@
 //! The folder's settings and tokenizer are read by [`obelysk_import`], whose types are re-exported
 //! here. This module has the parts that loop over a checkpoint's bytes, and so must be optimised.
 
-#[doc(hidden)]
 pub mod adapter;
 mod byte_source;
 mod classifier;
@@ -26,10 +25,8 @@ pub use obelysk_import::{
 };
 pub use tensors::{FloatTensor, TensorStore};
 
-#[doc(hidden)]
 pub use obelysk_import::{generation, is_new_family};
 
-#[doc(hidden)]
 pub use obelysk_import::hybrid;
 
 pub(crate) use obelysk_import::{

@@ -186,7 +186,6 @@ impl<'d> BatchGenerator<'d> {
     ///
     /// # Errors
     /// Same as [`Self::join`]. Also fails if the decoding does not suit the model.
-    #[doc(hidden)]
     pub fn join_with(&mut self, prompt: &[u32], decoding: &Decoding) -> Result<usize, InferError> {
         let chooser = match self.int16_model {
             Some(model) => Some(Chooser::new(decoding, model, prompt, &[])?),
@@ -341,7 +340,6 @@ impl<'d> BatchGenerator<'d> {
 
     /// Returns where values have left their calibrated range in a sequence's tokens so far,
     /// including those from the prefix cache. Its answer may then differ from the float model's.
-    #[doc(hidden)]
     pub fn overflows(&mut self, sequence: usize) -> OverflowRows {
         self.session.sequences().overflows(sequence)
     }

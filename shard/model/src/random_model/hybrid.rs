@@ -35,7 +35,6 @@ impl RandomModel {
     ///
     /// # Errors
     /// [`SectionError`] if the model cannot have layer features.
-    #[doc(hidden)]
     pub fn with_mixer(mut self, mixer: Mixer, heads: DeltaHeads) -> Result<Self, SectionError> {
         self.descriptor
             .set_sections(&Sections::default().with_one_witness())?;
@@ -64,10 +63,10 @@ fn first_slice(layer: &Int16Layer, mixer: Mixer, heads: DeltaHeads) -> Int16Laye
             features.qk_norm = Some(QkNorm::new(true, [layer.attn_norm.eps; 2]));
             features.mix_fraction = MIX_FRACTION;
             features.output_gate = true;
-            slice.activation = sigmoid_table(SIGMOID_FRACTION, SIGMOID_FRACTION);
+            slice.activation = sigmoid_table(SIGMOID_FRACTION, SIGMOID_FRACTION).into();
         }
     }
-    slice.set_features(&features);
+    slice.features = features;
     slice
 }
 
@@ -78,7 +77,7 @@ fn second_slice(model: &Int16Model, layer: &Int16Layer) -> Int16Layer {
         shares_norm: false,
     });
     let mut slice = layer.clone();
-    slice.set_features(&features);
+    slice.features = features;
     slice
 }
 
@@ -97,7 +96,7 @@ pub(super) fn arrange(model: &Int16Model, index: usize, matrix: Matrix) -> Matri
         return gains::matrix(model, kind, &values.collect::<Vec<_>>());
     }
     let layer = index.checked_sub(1).and_then(|l| model.layers.get(l));
-    match layer.and_then(|layer| layer.features().delta_rule) {
+    match layer.and_then(|layer| layer.features.delta_rule.as_ref()) {
         Some(rule) if is(FeatureMatrix::DeltaGates) => {
             delta_gates_matrix(model, &rule, &first(2 * rule.heads.len() * matrix.inputs))
         }

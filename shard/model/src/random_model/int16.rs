@@ -38,6 +38,7 @@ pub(super) fn build_descriptor(shape: &Shape) -> Int16Model {
         stream_log: 24,
         hidden_weights: false,
         hidden_biases: 0,
+        one_witness: false,
         learned_positions: false,
         frequencies: frequencies(shape.head_dim),
         layers: Vec::new(),
@@ -65,10 +66,11 @@ pub(super) fn build_descriptor(shape: &Shape) -> Int16Model {
         o: residual_projection(LOW_LIMB_BITS[0], 1),
         ffn_norm: norm,
         gate_bias: Vec::new(),
-        activation,
+        activation: activation.into(),
         // The product of the activation and the up projection drops 12 bits.
         gated: Some(12),
         down: residual_projection(LOW_LIMB_BITS[1], 2),
+        features: Default::default(),
     };
     descriptor.layers = vec![layer; shape.layers as usize];
     descriptor
@@ -79,7 +81,7 @@ pub(super) fn max_weight(descriptor: &Int16Model, name: &str, inputs: usize) -> 
     let inputs = inputs as f64;
     // A hybrid has format 3, whose limit on the sums over low bits is tighter.
     let first_layer = descriptor.layers.first();
-    let is_hybrid = first_layer.is_some_and(|layer| layer.unpack().has_output_gate());
+    let is_hybrid = first_layer.is_some_and(|layer| layer.has_output_gate());
     let share = if is_hybrid { 0.6 } else { 1.0 };
     let bound = match name {
         // The product of a query's and a key's norms stays below 2.4e8.

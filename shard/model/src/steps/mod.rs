@@ -216,7 +216,7 @@ impl Steps {
                 &layer_stats,
                 scales,
             )?;
-            let slice = slices::with_own_norm(spec.features().slice);
+            let slice = slices::with_own_norm(spec.features.slice);
             descriptor.layers.push(slices::with_slice(spec, slice));
             weights
         } else {

@@ -287,7 +287,6 @@ impl Plan {
     ///
     /// # Errors
     /// As that function. Also fails if the tensors do not suit the encoding.
-    #[doc(hidden)]
     pub fn open_tensors(
         &self,
         source: Arc<dyn ByteSource>,
@@ -298,7 +297,6 @@ impl Plan {
 
     /// Reads the settings of generation as releases before 0.2.2 did: without suppressed tokens, the
     /// tokenizer's end token and `chat_template.json`.
-    #[doc(hidden)]
     #[must_use]
     pub fn uncorrected(mut self) -> Self {
         self.suppressed_tokens.clear();
@@ -317,21 +315,18 @@ impl Plan {
     }
 
     /// Returns whether the model's family was added after release 0.2.1, and so has other defaults.
-    #[doc(hidden)]
     #[must_use]
     pub const fn is_new_family(&self) -> bool {
         self.is_new_family
     }
 
     /// Returns whether the plan has [the rotated basis](Self::with_rotated_basis).
-    #[doc(hidden)]
     #[must_use]
     pub const fn is_rotated(&self) -> bool {
         self.rotation.is_some()
     }
 
     /// Returns whether the plan has [extended precision](Self::with_extended_precision).
-    #[doc(hidden)]
     #[must_use]
     pub const fn is_extended(&self) -> bool {
         self.is_extended

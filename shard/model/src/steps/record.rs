@@ -405,7 +405,7 @@ impl Plan {
                 && model.layers.len() == usize::from(self.is_layer(segment))
                 && model.layers.iter().all(|layer| {
                     layer.gated.is_some() == self.config().gated
-                        && layer.features().slice
+                        && layer.features.slice
                             == slices::with_own_norm(self.config().slice(segment - 1))
                 });
             if !matches_plan

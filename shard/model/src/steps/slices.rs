@@ -17,7 +17,7 @@ pub(super) fn with_own_norm(mut slice: Option<Slice>) -> Option<Slice> {
 /// See [`super::Plan::find_slice_weights`].
 pub(super) fn find_limit(config: &DecoderSpec, model: &Int16Model) -> Option<u64> {
     let matches = |config: &DecoderSpec| {
-        let wanted = model.layers.iter().map(|layer| layer.features().slice);
+        let wanted = model.layers.iter().map(|layer| layer.features.slice);
         wanted.eq((0..config.layers).map(|index| config.slice(index)))
     };
     if matches(config) {
@@ -25,7 +25,6 @@ pub(super) fn find_limit(config: &DecoderSpec, model: &Int16Model) -> Option<u64
     }
     // A limit can be lowered to the size of the largest feed-forward slice that respects it.
     let weights = |layer: &Int16Layer| {
-        let layer = layer.unpack();
         let rows = 3 * u64::from(layer.inner_width(model));
         let rows = layer.features.experts.map_or(rows, |experts| {
             (rows + 1).saturating_mul(experts.count.into())
@@ -40,9 +39,7 @@ pub(super) fn find_limit(config: &DecoderSpec, model: &Int16Model) -> Option<u64
 
 /// Replaces a layer's slice.
 pub(super) fn with_slice(mut layer: Int16Layer, slice: Option<Slice>) -> Int16Layer {
-    let mut features = layer.features();
-    features.slice = slice;
-    layer.set_features(&features);
+    layer.features.slice = slice;
     layer
 }
 

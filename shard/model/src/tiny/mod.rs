@@ -21,7 +21,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-#[doc(hidden)]
 pub use hybrid::write_hybrid;
 pub use seeded::{seeded_bytes, write_seeded};
 pub use tokenizer::{BOS, EOS, MIN_VOCAB};

@@ -42,7 +42,6 @@ pub enum Variant {
     /// `DeepseekV3ForCausalLM`.
     DeepSeekV3,
     /// `Gemma4ForCausalLM` with experts beside its dense blocks. [`Self::ALL`] lacks it.
-    #[doc(hidden)]
     Gemma4Moe,
 }
 

@@ -53,7 +53,6 @@ pub fn latent_features(toy: &Int16Toy) -> LayerFeatures {
 
 /// Returns three experts beside a dense block, with post-norms. No size or shift of the block
 /// equals that of a toy's experts. The toy must be gated, and its weights public.
-#[doc(hidden)]
 #[must_use]
 pub fn dense_block_features() -> LayerFeatures {
     let down = ResidualProjection {
@@ -82,13 +81,11 @@ pub fn int16_with_features(toy: &Int16Toy, features: &[LayerFeatures]) -> Intege
 
 /// Limits a layer's activation to `max`, as the quantiser may.
 pub fn clip_activation(layer: &mut Int16Layer, max: i32) {
-    let features = layer.features();
     layer.activation = layer
-        .activation_table()
+        .activation
         .iter()
         .map(|&entry| max.min(entry))
         .collect();
-    layer.set_features(&features);
 }
 
 /// Returns the features of one layer in [`SLICES`] slices: attention with sinks, experts with
@@ -130,7 +127,7 @@ pub(super) fn add_matrices(
     layer: &Int16Layer,
     matrices: &mut Vec<Matrix>,
 ) {
-    for (kind, _) in model.feature_matrices(layer) {
+    for (kind, _) in layer.feature_matrices(model) {
         if kind.projection().is_some() && !DenseBlock::GAINS.contains(&kind) {
             let max = if gains::QK.contains(&kind) {
                 MAX_QK_GAIN
@@ -142,7 +139,7 @@ pub(super) fn add_matrices(
         }
     }
     add_experts(rng, toy, model, layer, matrices);
-    if let Some(latents) = layer.features().latents {
+    if let Some(latents) = layer.features.latents {
         add_latents(rng, toy, latents, matrices);
     }
     add_dense_block(rng, toy, model, layer, matrices);
@@ -157,7 +154,7 @@ fn add_dense_block(
     layer: &Int16Layer,
     matrices: &mut Vec<Matrix>,
 ) {
-    for (kind, shape) in model.feature_matrices(layer) {
+    for (kind, shape) in layer.feature_matrices(model) {
         if DenseBlock::GAINS.contains(&kind) {
             let values = rng.vector(toy.width as usize, -MAX_POST_GAIN, MAX_POST_GAIN);
             matrices.push(gains::matrix(model, kind, &values));
@@ -214,7 +211,7 @@ fn add_experts(
     layer: &Int16Layer,
     matrices: &mut Vec<Matrix>,
 ) {
-    let Some(experts) = layer.features().experts else {
+    let Some(experts) = layer.features.experts else {
         return;
     };
     let mut random = |per_expert: usize, max: i32| -> Vec<i16> {
@@ -242,7 +239,7 @@ fn add_experts(
     matrices.push(router_matrix(model, experts, &weights));
     if experts.has_biases {
         for kind in [FeatureMatrix::GateBias, FeatureMatrix::UpBias] {
-            let biases = random(model.inner_width(layer) as usize, MAX_EXPERT_BIAS);
+            let biases = random(layer.inner_width(model) as usize, MAX_EXPERT_BIAS);
             matrices.push(expert_bias_matrix(model, layer, kind, &biases));
         }
     }

@@ -11,11 +11,9 @@ use obelysk_protocol::circuit::descriptor::{
 };
 
 /// Number of layers that [`hybrid_features`] describes.
-#[doc(hidden)]
 pub const HYBRID_SLICES: usize = 4;
 
 /// Returns a delta rule of this shape, whose heads range from fast to slow, and in their gains.
-#[doc(hidden)]
 #[must_use]
 pub fn delta_rule(shape: HeadOrder) -> DeltaRule {
     let head = |h: u32| {
@@ -40,7 +38,6 @@ pub fn delta_rule(shape: HeadOrder) -> DeltaRule {
 
 /// Returns the features of two layers in [`HYBRID_SLICES`] slices: the delta `rule` and gated fine
 /// attention, each followed by a feed-forward block.
-#[doc(hidden)]
 #[must_use]
 pub fn hybrid_features(toy: &Int16Toy, rule: DeltaRule) -> [LayerFeatures; HYBRID_SLICES] {
     let mut slices: [LayerFeatures; HYBRID_SLICES] = Default::default();
@@ -60,7 +57,6 @@ pub fn hybrid_features(toy: &Int16Toy, rule: DeltaRule) -> [LayerFeatures; HYBRI
 
 /// Returns a random hybrid whose layers take the [`hybrid_features`] in turn. Its delta slices have two
 /// key heads and four value heads of eight channels. `toy` must be gated.
-#[doc(hidden)]
 #[must_use]
 pub fn hybrid(toy: &Int16Toy) -> IntegerModel {
     let shape = HeadOrder {
@@ -79,12 +75,12 @@ pub(super) fn add_matrices(
     layer: &Int16Layer,
     matrices: &mut Vec<Matrix>,
 ) {
-    let rule = layer.features().delta_rule;
+    let rule = &layer.features.delta_rule;
     let max_reader = max_weight(toy, "gate");
     let mut random = |count: usize, max: i32| -> Vec<i16> {
         (0..count).map(|_| rng.range(-max, max) as i16).collect()
     };
-    for (kind, shape) in model.feature_matrices(layer) {
+    for (kind, shape) in layer.feature_matrices(model) {
         let mut dense = |max: i32| {
             let weights = random(shape.inputs * shape.outputs, max);
             Matrix::from_int16(kind.name(), shape.inputs, shape.outputs, &weights)

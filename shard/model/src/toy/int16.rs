@@ -125,6 +125,7 @@ pub(super) fn build(toy: &Int16Toy, features: &[LayerFeatures]) -> IntegerModel 
         stream_log: 24,
         hidden_weights: toy.hidden_weights,
         hidden_biases: 0,
+        one_witness: false,
         learned_positions: toy.positions_learned,
         // RoPE angles per position are in units of `2^-64` turns: a sixth of a turn, halved for
         // each further pair of channels.
@@ -149,20 +150,20 @@ pub(super) fn build(toy: &Int16Toy, features: &[LayerFeatures]) -> IntegerModel 
             other => other,
         });
         plain.logit_cap = features.logit_cap;
-        layer.set_features(&plain);
+        layer.features = plain;
         layer.o.low += features.mix_fraction;
     }
     let mut weights = random_weights(&mut rng, toy, &descriptor);
     let has_experts = features.iter().any(|features| features.experts.is_some());
     for (layer, features) in descriptor.layers.iter_mut().zip(features.iter().cycle()) {
-        layer.set_features(features);
+        layer.features = features.clone();
         if has_experts {
             layer.gate_bias.clear();
             layer.down.bias.clear();
         }
     }
     for (layer, segment) in descriptor.layers.iter().zip(&mut weights.segments[1..]) {
-        if layer.features().slice == Some(Slice::Delta) {
+        if layer.features.slice == Some(Slice::Delta) {
             segment.matrices.clear();
         }
         super::features::add_matrices(&mut rng, toy, &descriptor, layer, &mut segment.matrices);
@@ -232,6 +233,7 @@ fn random_layer(rng: &mut Prng, toy: &Int16Toy, layer_index: usize, norm: &NormS
             shift: 2,
             bias: random_bias(rng, toy, toy.width, 1 << 20),
         },
+        features: Default::default(),
     }
 }
 

@@ -131,7 +131,6 @@ impl Costs {
     }
 
     /// Like [`Self::for_folder`], for the size that `estimate` was made for.
-    #[doc(hidden)]
     #[must_use]
     pub fn for_folder_and_size(
         folder: &Path,
@@ -195,7 +194,6 @@ impl Costs {
     }
 
     /// Like [`Self::for_shape`], for the size that `estimate` was made for.
-    #[doc(hidden)]
     #[must_use]
     pub fn for_shape_and_size(
         config: &DecoderSpec,

@@ -7,11 +7,11 @@ use obelysk_protocol::circuit::int16::IndexedScores;
 use obelysk_protocol::circuit::padded::announced_class;
 use obelysk_protocol::circuit::{Circuit, Pass, PublicInput};
 use obelysk_protocol::field::M31;
+use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView as _};
 use obelysk_protocol::verifier::continued::histogram::{HistogramOracle, indexed_scores};
 use obelysk_protocol::verifier::continued::{StateOracle, StateTree};
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::{Registration, VerifyError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -114,7 +114,6 @@ impl OperationCounts {
         statement: &LazyStatement,
         codeword_share: f64,
     ) -> Result<Vec<Self>, VerifyError> {
-        let model = Registration::from(model);
         let text = statement.text();
         let segments = model.segments(text.input);
         let leaves = 2f64.powi(model.opening().log_n() as i32);
@@ -129,9 +128,9 @@ impl OperationCounts {
                     Some((_, counts)) => counts.clone(),
                     None => {
                         let circuit = statement.span_circuit(&model, span.clone())?;
-                        let mut counts = Self::of_span(model.descriptor(), &circuit, &kinds);
+                        let mut counts = Self::of_span(&model.descriptor, &circuit, &kinds);
                         if let Some(scores) = indexed_scores(&model, statement, span, &circuit)? {
-                            counts.add_indexed(model.descriptor(), &scores, leaves);
+                            counts.add_indexed(&model.descriptor, &scores, leaves);
                         }
                         known.push((kinds, counts.clone()));
                         counts
@@ -140,7 +139,7 @@ impl OperationCounts {
                 let encoded_weights = (1.0 - codeword_share) * counts.count(Operation::Weight);
                 counts.add(Operation::EncodedWeight, encoded_weights);
                 for oracle in StateOracle::of_span(&model, statement, span.clone()) {
-                    counts.add_state(model.descriptor(), &oracle, leaves);
+                    counts.add_state(&model.descriptor, &oracle, leaves);
                 }
                 let group_share = span.len() as f64 / group.segments().len() as f64;
                 counts.add(Operation::SpanLeaf, leaves);
@@ -264,9 +263,9 @@ struct SegmentKind {
 }
 
 impl SegmentKind {
-    fn new(model: &Registration<'_>, text: Text<'_>, segment: usize) -> Self {
+    fn new(model: &Registered, text: Text<'_>, segment: usize) -> Self {
         let input = text.input;
-        let descriptor = model.descriptor();
+        let descriptor = &model.descriptor;
         let segments = model.segments(input);
         let pass = segments.pass(segment);
         let tokens = input.tokens();
@@ -280,7 +279,7 @@ impl SegmentKind {
                 None => 0..input.sequences.iter().map(|s| s.completion as usize).sum(),
             },
         };
-        let shapes = segment_shapes(descriptor, segments.registered(segment));
+        let shapes = segment_shapes(&descriptor, segments.registered(segment));
         let layer = descriptor.int16().zip(pass.as_ref());
         let positions = text.inherited() + rows.start..text.inherited() + rows.end;
         Self {
@@ -296,7 +295,7 @@ impl SegmentKind {
 /// to, in all heads.
 fn score_count(model: &Int16Model, pass: &Pass, rows: Range<usize>) -> usize {
     let layer = &model.layers[pass.layer];
-    if let Some(rule) = layer.features().delta_rule {
+    if let Some(rule) = &layer.features.delta_rule {
         // A row meets the keys of its chunk. Each row of the state then costs about as much as a key.
         return rows.len() * rule.heads.len() * (DeltaRule::CHUNK + rule.head_dim as usize);
     }

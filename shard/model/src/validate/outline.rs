@@ -233,6 +233,7 @@ fn int16_model(config: &DecoderSpec) -> Int16Model {
             .collect(),
         gated: config.gated.then_some(12),
         down: residual_projection(10),
+        features: Default::default(),
     };
     // One slice above the limit is enough for the outline to be refused.
     let count = if config.is_sliced() {
@@ -244,9 +245,9 @@ fn int16_model(config: &DecoderSpec) -> Int16Model {
     let sigmoid = sigmoid_table(ACTIVATION_FRACTION, SIGMOID_FRACTION);
     for (l, layer) in descriptor.layers.iter_mut().enumerate() {
         if config.has_gated_attention(l) {
-            layer.activation.clone_from(&sigmoid);
+            layer.activation = sigmoid.as_slice().into();
         }
-        layer.set_features(&layer_features(&config.layer_config(l), l));
+        layer.features = layer_features(&config.layer_config(l), l);
     }
     descriptor.head = Int16Head {
         norm: norm(),

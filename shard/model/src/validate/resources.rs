@@ -113,7 +113,6 @@ impl ResourceEstimate {
     ///
     /// # Errors
     /// As [`Self::estimate`].
-    #[doc(hidden)]
     pub fn for_size(
         descriptor: &Descriptor,
         layers: u64,
@@ -173,7 +172,7 @@ fn is_sliced(model: &Int16Model) -> bool {
     model
         .layers
         .iter()
-        .any(|layer| layer.features().slice.is_some())
+        .any(|layer| layer.features.slice.is_some())
 }
 
 /// Estimates the memory needed to prove each of the [`Segments`] of `input`, in bytes.
@@ -228,7 +227,7 @@ impl<'a> Estimator<'a> {
             return Some(PassKind::default());
         };
         let layer = &model.layers[pass.layer];
-        let features = layer.features();
+        let features = &layer.features;
         Some(PassKind {
             blocks: pass.blocks,
             slice: features.slice,
@@ -281,11 +280,11 @@ pub(super) fn active_share(descriptor: &Descriptor) -> f64 {
         for (_, inputs, outputs) in segment_shapes(descriptor, index + 1) {
             total += inputs as f64 * outputs as f64;
         }
-        if let Some(experts) = layer.features().experts {
-            let [gate, down] = model
-                .feed_forward_sides(layer)
+        if let Some(experts) = layer.features.experts {
+            let [gate, down] = layer
+                .feed_forward_sides(model)
                 .map(|shape| shape.inputs as f64 * shape.outputs as f64);
-            let expert = 3.0 * f64::from(model.width) * f64::from(model.inner_width(layer));
+            let expert = 3.0 * f64::from(model.width) * f64::from(layer.inner_width(model));
             idle += 2.0 * gate + down - f64::from(experts.active) * expert;
         }
     }

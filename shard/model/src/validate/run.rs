@@ -13,7 +13,7 @@ use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::continued::Link;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::{Checkpoint, Registration, VerifyError};
+use obelysk_protocol::verifier::{Checkpoint, VerifyError};
 use std::ops::Range;
 use thiserror::Error;
 
@@ -108,15 +108,14 @@ impl Step {
         model: &Registered,
         limits: LinkLimits,
     ) -> Result<Vec<LazyStatement>, VerifyError> {
-        let model = Registration::from(model);
         let link_model = LinkModel::new(&model)?;
         let [prompt, completion] =
             [self.sequence.prompt, self.sequence.completion].map(|count| vec![0; count as usize]);
         let answer = Answer::new(&prompt, &completion, None, SequenceLists::default())
             .ok_or_else(|| VerifyError::Input("a step needs a prompt and an answer".to_owned()))?;
         let model_id = model.id();
-        let roots = vec![Digest::default(); model.groups().len()];
-        let own_slot = (model.descriptor().is_hybrid()).then(|| prompt_slot(prompt.len()));
+        let roots = vec![Digest::default(); model.groups().count()];
+        let own_slot = (model.descriptor.is_hybrid()).then(|| prompt_slot(prompt.len()));
         let statement = |rows: Range<usize>| {
             let has_parent = rows.start > 0;
             let slot = own_slot.map(|slot| slot.min(rows.start));

@@ -22,8 +22,8 @@ impl<'a, M> LayerMatrices<'a, M> {
             matrices.split_at(usize::from(layer.has_attention()) * int16_slot::GATE);
         let count = 2 + usize::from(layer.gated.is_some());
         let (feed_forward, features) = rest.split_at(usize::from(layer.has_feed_forward()) * count);
-        let kinds = model
-            .feature_matrices(layer)
+        let kinds = layer
+            .feature_matrices(model)
             .into_iter()
             .map(|(kind, _)| kind)
             .collect();
@@ -131,7 +131,7 @@ pub(crate) fn expert_bias_matrix(
     kind: FeatureMatrix,
     biases: &[i16],
 ) -> Matrix {
-    let outputs = model.inner_width(layer) as usize;
+    let outputs = layer.inner_width(model) as usize;
     let inputs = (biases.len() / outputs)
         .next_power_of_two()
         .max(1 << model.tile_k_log);

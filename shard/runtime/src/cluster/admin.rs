@@ -2,11 +2,11 @@
 
 use super::credentials::{admin_credential, block_on};
 use super::{copies, remote};
-use crate::earlier_formats::modes::check_provable_on_nodes;
 use crate::error::{ClusterError, Error};
 use crate::host::Host;
 use crate::models::home::{HomeFolder, name_of};
 use crate::models::model_folder::ModelFolder;
+use crate::ungrouped::modes::check_provable_on_nodes;
 use obelysk_net::error::TransportError;
 use obelysk_net::identity::{Credential, send_request_within};
 use obelysk_net::leader::Contact;

@@ -104,7 +104,6 @@ pub fn require_proof(status: &JobStatus) -> Result<(), ClusterError> {
 }
 
 /// Fails unless a job is of a kind whose result is a proof that its owner can verify.
-#[doc(hidden)]
 pub fn require_fetchable(status: &JobStatus) -> Result<(), ClusterError> {
     let reason = match status.kind {
         jobs::JobKind::Prove | jobs::JobKind::Compress => return Ok(()),

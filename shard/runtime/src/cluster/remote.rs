@@ -82,7 +82,6 @@ impl ClusterClient {
     }
 
     /// Creates a handle for nodes that generate all completions, and that `dialer` reaches.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_dialer(dialer: Dialer) -> Self {
         Self {
@@ -193,7 +192,6 @@ impl ClusterClient {
 
     /// Completes a prompt with any decoding on the nodes, and asks `next_mask` for each token's mask.
     /// The completion ends where that has none, or after one of the `end_tokens`.
-    #[doc(hidden)]
     pub fn complete_constrained(
         &self,
         model: &ModelFolder,

@@ -1,12 +1,12 @@
 //! Submits proof jobs to a running cluster.
 
 use super::credentials::{Client, block_on, find_credential};
-use crate::error::{ClusterError, Error, RequestError};
+use crate::error::{ClusterError, Error};
 use crate::host::Host;
 use crate::models::home::HomeFolder;
 use crate::models::model_folder::ModelFolder;
 use crate::proving::group_job::GroupJobSpec;
-use crate::proving::job_bytes::{JobSpec, items_per_kind};
+use crate::proving::job_bytes::JobSpec;
 use crate::proving::nodes::Nodes;
 use obelysk_net::CoordinatorAddress;
 use obelysk_net::identity::Id;
@@ -54,7 +54,6 @@ impl JobClient {
     }
 
     /// Returns the same client under the name that a program gives the coordinator.
-    #[doc(hidden)]
     #[must_use]
     pub fn named(&self, name: impl Into<String>) -> Self {
         Self {
@@ -67,7 +66,6 @@ impl JobClient {
 
     /// Opens a new job for each submission. Otherwise one joins the credential's equal job, if that is
     /// in progress or nobody has received its proof. A server's users could tell that from its time.
-    #[doc(hidden)]
     #[must_use]
     pub fn without_joining(self) -> Self {
         Self {
@@ -82,7 +80,6 @@ impl JobClient {
     }
 
     /// Returns the file of the credential, if there is one.
-    #[doc(hidden)]
     pub fn credential_file(&self) -> Option<&Path> {
         self.credential.as_ref()?.file.as_deref()
     }
@@ -134,8 +131,7 @@ impl JobClient {
 impl Nodes for JobClient {
     fn link_memory(&self, model: &ModelFolder) -> Result<u64, Error> {
         let answer = block_on(supply::link_memory(&mut self.dialer(), model.id))?;
-        let memory = answer.map_err(ClusterError::Service)?;
-        Ok(memory.map_err(RequestError::NotContinuable)?)
+        Ok(answer.map_err(ClusterError::Service)?)
     }
 
     fn run(
@@ -151,7 +147,7 @@ impl Nodes for JobClient {
         let submitter = self.submitter(current.as_ref().or(credential), priority);
         let bytes = job.encode();
         let spec = &job.own;
-        let mut on_event = host.watch_job(items_per_kind(&model.registered, spec.input().tokens()));
+        let mut on_event = host.watch_job(model.registered.groups().count());
         let submitted = async {
             if !self.joins_jobs {
                 return submit(submitter, &self.address, &bytes, spec.model, on_event).await;

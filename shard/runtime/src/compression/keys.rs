@@ -14,7 +14,6 @@ use obelysk_gates_prover::derive_key;
 use obelysk_gates_prover::tree::derive_later_keys;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Blake2s, Digest};
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::registered::Registered;
 use std::path::{Path, PathBuf};
@@ -39,10 +38,9 @@ pub fn key(
     if let Some(key) = blank.trusted_key(None, None)? {
         return Ok(key);
     }
-    let registration = Registration::from(model);
-    let keys = match load(home, &Tree::name_of(&registration, &input, mode)?) {
+    let keys = match load(home, &Tree::name_of(model, &input, mode)?) {
         Some(keys) => keys,
-        None => plan_and_derive(host, home, &registration, &input, mode, None)?.1,
+        None => plan_and_derive(host, home, model, &input, mode, None)?.1,
     };
     Ok(blank.key(&last_root(&keys)?))
 }
@@ -78,14 +76,13 @@ pub fn derive_key_list(
     model: &Registered,
     max_tokens: u32,
 ) -> Result<KeyList, GateError> {
-    let registration = Registration::from(model);
     let mode = model.default_mode() as u8;
     let classes = KeyList::classes(model, max_tokens);
     // Classes with the same rows follow each other, and share the steps without the head.
     let mut previous: Option<Derived<'_>> = None;
     KeyList::derive(model, max_tokens, |class| {
         let input = class.blank().input();
-        if let Some(keys) = load(home, &Tree::name_of(&registration, &input, mode)?) {
+        if let Some(keys) = load(home, &Tree::name_of(model, &input, mode)?) {
             return last_root(&keys);
         }
         let number = classes.iter().take_while(|&&other| other <= class).count();
@@ -95,7 +92,7 @@ pub fn derive_key_list(
             class.rows,
             class.checked
         ));
-        let derived = plan_and_derive(host, home, &registration, &input, mode, previous.as_ref())?;
+        let derived = plan_and_derive(host, home, model, &input, mode, previous.as_ref())?;
         last_root(&previous.insert(derived).1)
     })
 }
@@ -108,7 +105,7 @@ type Derived<'a> = (Tree<'a>, Vec<Key>);
 fn plan_and_derive<'a>(
     host: &dyn Host,
     home: Option<&HomeFolder>,
-    model: &'a Registration<'a>,
+    model: &'a Registered,
     input: &PublicInput,
     mode: u8,
     sibling: Option<&Derived<'a>>,

@@ -4,16 +4,13 @@
 mod cluster;
 mod device;
 mod keys;
-#[doc(hidden)]
 pub mod plan;
 pub mod tasks;
 mod wraps;
 
 pub use device::{GateTask, GpuOutcome};
-#[doc(hidden)]
 pub use keys::derive_key_list;
 pub use keys::{key, key_list};
-#[doc(hidden)]
 pub use wraps::is_wrapped;
 pub use wraps::wrap;
 
@@ -29,7 +26,6 @@ use obelysk_gates::{GateError, Key};
 use obelysk_net::identity::Id;
 use obelysk_net::service::task_jobs::Accepted;
 use obelysk_protocol::transcript::Blake2s;
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::continued::is_continued;
 use obelysk_protocol::verifier::registered::Registered;
 use std::path::PathBuf;
@@ -80,7 +76,6 @@ impl CompressOptions {
     }
 
     /// Bills the job to the owner of another. Only an administrator may.
-    #[doc(hidden)]
     pub const fn on_behalf_of(mut self, job: Option<Id<32>>) -> Self {
         self.on_behalf_of = job;
         self
@@ -109,7 +104,6 @@ impl CompressOptions {
 ///
 /// # Errors
 /// [`Error::NotCompressible`].
-#[doc(hidden)]
 pub fn refuse_continued(proof: &[u8]) -> Result<(), Error> {
     if !is_continued(proof) {
         return Ok(());
@@ -134,8 +128,7 @@ pub fn compress(
 ) -> Result<CompressedProof, Error> {
     require_original(proof)?;
     let devices = options.open_devices(host, home)?;
-    let registration = Registration::from(model);
-    let (tree, groups) = while_planning(host, || Tree::of_proof(&registration, proof))?;
+    let (tree, groups) = while_planning(host, || Tree::of_proof(model, proof))?;
     if let Some(cluster) = cluster::Cluster::of(host, home, options)? {
         let keys = trusted_keys(host, home, &tree)?;
         let bytes = cluster.run(
@@ -176,7 +169,6 @@ pub fn compress(
 ///
 /// # Errors
 /// As [`compress`], or the options name no cluster.
-#[doc(hidden)]
 pub fn detach(
     host: &dyn Host,
     home: &HomeFolder,
@@ -187,8 +179,7 @@ pub fn detach(
     require_original(proof)?;
     let cluster = cluster::Cluster::of(host, Some(home), options)?;
     let cluster = cluster.ok_or_else(|| cluster_failure("only a cluster's job can be detached"))?;
-    let registration = Registration::from(model);
-    let (tree, groups) = while_planning(host, || Tree::of_proof(&registration, proof))?;
+    let (tree, groups) = while_planning(host, || Tree::of_proof(model, proof))?;
     let keys = trusted_keys(host, Some(home), &tree)?;
     cluster.detach(plan::compress_spec(model, &tree, &groups, &keys))
 }

@@ -11,7 +11,6 @@ use obelysk_gates::compressed::{
 };
 use obelysk_net::service::task_jobs::{CompressionPlan, Input, OutputCheck, Step, TaskNeeds};
 use obelysk_protocol::transcript::{Blake2s, Digest};
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::bytes::{Reader, put_count};
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
@@ -122,8 +121,7 @@ fn plan_tree(parts: &[&[u8]]) -> Result<CompressionPlan, String> {
     };
     let model = Registered::read(model).map_err(|error| error.to_string())?;
     let header = Header::read(&mut Reader::new(header)).map_err(|error| error.to_string())?;
-    let registration = Registration::from(&model);
-    let tree = Tree::of_header(&registration, header, divisions).map_err(|it| it.to_string())?;
+    let tree = Tree::of_header(&model, header, divisions).map_err(|it| it.to_string())?;
     let keys = keys::decode(keys).filter(|keys| tree.is_complete(keys));
     let keys = keys.ok_or(MALFORMED)?;
     let tree_steps = &tree.steps()[..keys.len()];

@@ -9,7 +9,6 @@ use crate::register::encoder::Encoder;
 use obelysk_gates::compressed::{CompressedProof, DERIVATION, Tree, WrappedProof};
 use obelysk_gates::{GateError, verify};
 use obelysk_protocol::transcript::Blake2s;
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
@@ -83,8 +82,7 @@ fn prove_step(
     let keys = keys::decode(keys)?;
     let (key, earlier_keys) = keys.get(..=step)?.split_last()?;
     let inputs: Vec<&[u8]> = inputs.iter().map(Vec::as_slice).collect();
-    let registration = Registration::from(&model);
-    let tree = match Tree::of_header(&registration, header, divisions) {
+    let tree = match Tree::of_header(&model, header, divisions) {
         Ok(tree) => tree,
         Err(error) => return Some(Err(error)),
     };

@@ -23,7 +23,6 @@ fn cache_path(home: &HomeFolder, proof: &[u8]) -> std::path::PathBuf {
 }
 
 /// Returns whether a proof's wrap is cached.
-#[doc(hidden)]
 #[must_use]
 pub fn is_wrapped(home: &HomeFolder, proof: &[u8]) -> bool {
     cache_path(home, proof).is_file()

@@ -27,11 +27,9 @@ pub struct Tokens {
 }
 
 /// Starts one completion of a constrained request, and returns the source of its masks.
-#[doc(hidden)]
 pub type StartMasks<'a> = dyn Fn() -> Result<Box<NextMask<'static>>, Error> + 'a;
 
 /// How the prompts of one request are completed.
-#[doc(hidden)]
 #[derive(Clone, Copy)]
 pub struct Generation<'a> {
     /// How each token is chosen.
@@ -45,7 +43,6 @@ pub struct Generation<'a> {
 }
 
 /// The result of [`complete_all`].
-#[doc(hidden)]
 pub struct Completions {
     /// The prompts with their completions.
     pub tokens: Tokens,
@@ -218,7 +215,6 @@ pub fn require_one_proof<'a>(
 }
 
 /// Checks that a continued proof holds this prompt with its longest completion.
-#[doc(hidden)]
 pub fn require_one_chain(descriptor: &Descriptor, prompt: &Prompt) -> Result<(), RequestError> {
     let rows = prompt.rows();
     let max_rows = descriptor.max_continued_tokens();

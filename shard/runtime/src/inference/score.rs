@@ -74,7 +74,6 @@ impl MeasuredBatch {
 
     /// States the masks of the model's own completions, of which none
     /// [needs logits](GivenCompletion::needs_logits). The model does not run.
-    #[doc(hidden)]
     pub fn of_masks(model: &ModelFolder, own: &[GivenCompletion]) -> Result<Self, Error> {
         let descriptor = &model.registered.descriptor;
         let state = |own| ListsAndScore::new(descriptor, own, SequenceLists::default());
@@ -89,7 +88,6 @@ pub fn require_lists(model: &ModelFolder) -> Result<(), Error> {
 }
 
 /// Fails unless proofs of this model can state this decoding's options, and masks if `is_masked`.
-#[doc(hidden)]
 pub fn require_decoding(
     model: &ModelFolder,
     decoding: &Decoding,

@@ -2,9 +2,9 @@
 //! registration that a stored proof names.
 
 #[cfg(feature = "prover")]
-use crate::earlier_formats::recipes;
-#[cfg(feature = "prover")]
 use crate::register::{Format, Recipe, Trees};
+#[cfg(feature = "prover")]
+use crate::stored::recipes;
 
 /// The defaults of one release.
 #[derive(Clone, Copy, Debug)]

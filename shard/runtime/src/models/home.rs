@@ -87,7 +87,6 @@ impl HomeFolder {
 
     /// Returns the folder in the cache whose models are registered with the recipe of `other`.
     #[cfg(feature = "prover")]
-    #[doc(hidden)]
     #[must_use]
     pub fn recipe_cache(&self, other: &Defaults) -> Self {
         Self {
@@ -379,7 +378,6 @@ pub fn write_atomic(path: &Path, bytes: &[u8]) -> Result<(), Error> {
 }
 
 /// Like [`write_atomic`], for a file that only its owner may read, such as one with a prompt.
-#[doc(hidden)]
 pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     obelysk_files::replace(path, bytes, Access::Private)
         .map_err(|error| Error::Write(path.to_owned(), error))

@@ -1,10 +1,12 @@
 //! Provides the registrations of presets that ship with the program (`configs/known`), so that a
 //! verifier needs no weights. They are trusted as much as the program itself.
 
+use super::defaults::LATEST;
 use super::home::{HomeFolder, write_atomic};
 use super::manifest::FIDELITY_FILE;
 use super::model_files::{GENERATION_FILES, ModelFiles, TOKENIZER_FILE};
 use super::model_folder::{ModelFolder, REGISTERED_FILE};
+use super::pocket::{POCKET, POCKET_RELEASE};
 use super::sources;
 use crate::Error;
 use crate::host::Host;
@@ -24,7 +26,6 @@ const IDS: &str = include_str!("../../../../configs/known/ids.json");
 const ARCHIVE: &[u8] = include_bytes!("../../../../configs/known/registrations.zip");
 
 /// The end of the name of a preset's twin with fine attention. Its files are those of the preset.
-#[doc(hidden)]
 pub const FINE_SUFFIX: &str = "-fine";
 
 /// The id that one release gives a preset.
@@ -69,13 +70,20 @@ pub fn find(
     if home.names().iter().any(|name| name == model) || Path::new(model).exists() {
         return None;
     }
-    let release = home.defaults().release;
-    let defaults = all().iter().filter(|known| known.release == release);
+    let defaults = all().iter().filter(|known| known.is_current());
     let mut candidates = preferred.iter().flat_map(with_id).chain(defaults);
     candidates.find(|known| known.preset == model)
 }
 
 impl KnownModel {
+    /// Returns whether a new registration of the preset gets this id.
+    pub fn is_current(&self) -> bool {
+        match self.preset {
+            POCKET => self.release == POCKET_RELEASE,
+            _ => self.release == LATEST.release,
+        }
+    }
+
     /// Writes the model's public files to the cache unless they are there, and opens them. Without
     /// a network the tokenizer may be missing, so that only token ids can be verified.
     ///

@@ -45,7 +45,6 @@ impl LocalSource {
     ///
     /// # Errors
     /// As [`Self::open`]. Also fails if an adapter's base model has not been downloaded.
-    #[doc(hidden)]
     pub fn open_if_unpacked(
         host: &dyn Host,
         home: &HomeFolder,
@@ -146,7 +145,6 @@ impl LocalSource {
     }
 
     /// Returns the path of the base model, if the source is an adapter.
-    #[doc(hidden)]
     #[must_use]
     pub fn base_path(&self) -> Option<&Path> {
         self.base.as_deref().map(Self::path)

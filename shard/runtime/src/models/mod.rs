@@ -1,10 +1,8 @@
 //! Finds and opens registered models, and authenticates their files.
 
 #[cfg(feature = "prover")]
-#[doc(hidden)]
 pub mod adapters;
 pub mod defaults;
-#[doc(hidden)]
 pub mod generation_notes;
 pub mod home;
 pub mod known;
@@ -15,7 +13,6 @@ pub mod model_files;
 pub mod model_folder;
 pub mod pocket;
 #[cfg(feature = "prover")]
-#[doc(hidden)]
 pub mod published;
 #[cfg(feature = "prover")]
 pub mod reproduce;

@@ -18,6 +18,10 @@ macro_rules! file {
 
 /// The name under which the model is registered.
 pub const POCKET: &str = "pocket";
+/// A second name for the model, which is free even where `pocket` is a stored int8 decoder.
+pub const POCKET_INT16: &str = "pocket-int16";
+/// The `release` of the model's known id. Its other known ids are those of int8 decoders.
+pub const POCKET_RELEASE: &str = "0.3.0";
 
 /// The model's files, including its calibration and evaluation texts.
 const FILES: [(&str, &[u8]); 7] = [

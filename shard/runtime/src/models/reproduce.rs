@@ -6,16 +6,20 @@
 
 use super::defaults::{Defaults, recipes, version_of};
 use super::home::HomeFolder;
+use super::known::KnownModel;
 use super::local_source::LocalSource;
 use super::model_folder::ModelFolder;
+use super::pocket::{POCKET, POCKET_INT16};
 use super::{known, resolve, sources};
 use crate::Error;
 use crate::NodeSuite;
-use crate::earlier_formats::folders;
 use crate::error::RegistrationError;
 use crate::host::Host;
 use crate::register::corrections::may_have_been_misread;
-use crate::register::{Recipe, RegisterOptions, Trees, open_encoder, register_with_encoder};
+use crate::register::{
+    Recipe, RegisterOptions, Trees, Weights, open_encoder, register_with_encoder,
+};
+use crate::stored::folders;
 use obelysk_protocol::transcript::{Digest, HashSuite as _};
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::continued::LinkHeader;
@@ -88,7 +92,6 @@ pub fn for_proof(
     };
     let target = Target::of_proof(&header);
     if pinned_id.is_some_and(|id| id != target.id) {
-        folders::note_earlier_id(host, home, model, target);
         return Ok(None);
     }
     let Some(name) = published_name(model) else {
@@ -114,12 +117,16 @@ pub fn for_proof(
         ));
         return Ok(None);
     }
-    let is_default = |release| registered.is_none() && release == home.defaults().release;
+    let is_default = |known: &KnownModel| match model {
+        // Both forms of the demo's model with layer groups are in use, so neither is warned of.
+        POCKET => known.is_current() || known.release == home.defaults().release,
+        _ => registered.is_none() && known.is_current(),
+    };
     let known = known::with_id(&target.id)
         .filter(|known| known.preset == model)
-        .max_by_key(|known| is_default(known.release));
+        .max_by_key(|known| is_default(known));
     if let Some(known) = known {
-        let release = Some(known.release).filter(|&release| !is_default(release));
+        let release = (!is_default(known)).then_some(known.release);
         return Ok(match known.open(host, home) {
             Ok(model) => Some(Reproduced { model, release }),
             // The proof chose this id, so it must not turn a rejection into an error.
@@ -173,8 +180,10 @@ pub fn find(
             OnFailure::Skip => None,
         });
     };
+    let int8_recipe = int8_pocket_recipe(model, target);
+    let may_be_current = int8_recipe.is_none() && target.may_come_from(home.defaults().recipe);
     let mut named = open_registered(home, &name)?;
-    if named.is_none() && target.may_come_from(home.defaults().recipe) {
+    if named.is_none() && may_be_current {
         named = Some(resolve::open_with(host, home, model, options)?);
     }
     if let Some(model) = named.take_if(|named| target.matches(named)) {
@@ -182,6 +191,28 @@ pub fn find(
             model,
             release: None,
         }));
+    }
+    if model == POCKET {
+        // All ids of its int8 form are known, so one registration decides.
+        let has_int8_weights = |named: ModelFolder| named.registered.descriptor.int16().is_none();
+        let (name, defaults, options) = match int8_recipe {
+            Some(defaults) => (POCKET, defaults, options.weights(Weights::Int8)),
+            None if may_be_current && named.is_some_and(has_int8_weights) => {
+                (POCKET_INT16, home.defaults(), options)
+            }
+            None => return Ok(None),
+        };
+        return match register_cached(host, home, model, name, &defaults, options) {
+            Ok(model) => Ok(target.matches(&model).then(|| Reproduced {
+                model,
+                release: int8_recipe.map(|defaults| defaults.name()),
+            })),
+            Err(error) if on_failure == OnFailure::Skip => {
+                host.note(&format!("`{POCKET}` cannot be registered again: {error}"));
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        };
     }
     let first_use = named.and_then(|named| home.first_use_release(&named));
     let mut tried = Vec::from_iter(first_use.as_deref().and_then(Defaults::named));
@@ -214,6 +245,13 @@ pub fn find(
         }
     }
     Ok(None)
+}
+
+/// Returns the recipe that gives the built-in model the wanted id with int8 weights, if one does.
+fn int8_pocket_recipe(model: &str, target: Target) -> Option<Defaults> {
+    known::with_id(&target.id)
+        .filter(|known| model == POCKET && known.preset == POCKET && !known.is_current())
+        .find_map(|known| Defaults::named(known.release))
 }
 
 /// Returns whether an error means that the recipe does not suit the model.
@@ -255,7 +293,6 @@ fn register_cached(
         "registering {name} with the recipe of release {} (first use only)",
         version_of(defaults.name())
     ));
-    let options = resolve::first_use_options(model, options);
     let encoder = open_encoder(host, home, &options)?;
     let source = LocalSource::open(host, home, model)?;
     let registered =

@@ -8,7 +8,7 @@ use super::pocket::POCKET;
 use super::sources::{default_name, find_preset, parse_source};
 use crate::Error;
 use crate::host::Host;
-use crate::register::{RegisterOptions, Weights, open_encoder, register_with_encoder};
+use crate::register::{RegisterOptions, open_encoder, register_with_encoder};
 use obelysk_model::fetch::Source;
 use std::path::Path;
 
@@ -65,19 +65,9 @@ pub fn open_with(
             "{name} is not registered yet: downloading and registering {origin} (first use only)"
         ));
     }
-    let options = first_use_options(model, options);
     let registered = fetch_and_register(host, home, model, &name, &options)?;
     home.record_first_use(&registered)?;
     Ok(registered)
-}
-
-/// Adds the options with which every release registers a published model on first use.
-pub(super) fn first_use_options(model: &str, options: RegisterOptions) -> RegisterOptions {
-    if model == POCKET {
-        options.weights(Weights::Int8)
-    } else {
-        options
-    }
 }
 
 /// Registers a folder, a model file, a built-in name or any other source under `name`, downloading

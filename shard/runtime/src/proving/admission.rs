@@ -2,7 +2,7 @@
 
 use super::group_job::GroupJobSpec;
 use super::job_bytes::JobSpec;
-use crate::earlier_formats::modes;
+use crate::ungrouped::modes;
 use obelysk_net::engine::CheckError;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -11,7 +11,7 @@ use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView as _};
 use obelysk_protocol::verifier::groups::{Group, ProofLayout, span_circuit};
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::{Registration, VerifyError, soundness};
+use obelysk_protocol::verifier::{VerifyError, soundness};
 use std::ops::Range;
 use std::panic::resume_unwind;
 use std::sync::Arc;
@@ -35,7 +35,6 @@ pub fn admit<S: HashSuite>(model: &Registered, spec: &JobSpec) -> Result<(), Che
 ///
 /// # Errors
 /// Same as [`admit`].
-#[doc(hidden)]
 pub fn admit_group_job<S: HashSuite>(
     model: &Registered,
     job: &GroupJobSpec,
@@ -108,9 +107,9 @@ fn admit_statement(
         let budget = soundness::budget(model, statement.mode, slice::from_ref(&*circuit));
         Ok(soundness::minimum(&budget))
     };
-    let layout = Registration::from(model).layout_of(statement.text());
+    let layout = model.layout_of(statement.text());
     let span_bits = weakest_span(&layout, &span_bits)?;
-    let opening_bits = soundness::minimum(&soundness::aggregated_budget_for(model, segments));
+    let opening_bits = soundness::minimum(&soundness::opening_budget(model, segments));
     let opening_bits = modes::unless_opened_separately(model, statement.mode, opening_bits);
     let security_bits = soundness::weaker(span_bits, opening_bits);
     if !soundness::is_sufficient(security_bits) {

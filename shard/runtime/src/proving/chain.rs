@@ -48,7 +48,7 @@ pub const fn node_limits(memory_bytes: u64) -> LinkLimits {
 /// # Errors
 /// [`RequestError::NotContinuable`] with what to do instead.
 pub fn require_continuable(model: &Registered) -> Result<&Int16Model, RequestError> {
-    check_model(&model.into()).map_err(not_continuable)
+    check_model(model).map_err(not_continuable)
 }
 
 fn not_continuable(error: VerifyError) -> RequestError {
@@ -82,7 +82,7 @@ impl<'a> Chain<'a> {
         limits: LinkLimits,
     ) -> Result<Self, RequestError> {
         let inherited = parent.map_or(0, |parent| parent.inheritable(answer.prompt()));
-        let link_model = LinkModel::new(&model.into()).map_err(not_continuable)?;
+        let link_model = LinkModel::new(model).map_err(not_continuable)?;
         let links = plan_links(link_model, answer, inherited, limits);
         if links.len() > MAX_LINKS {
             return Err(RequestError::NotContinuable(format!(

@@ -11,8 +11,7 @@
 use super::job_bytes::{Challenge, CommitBlob, JobBytesError, JobSpec, OpenJob, decode_error};
 use obelysk_net::engine::links::LinkStates;
 use obelysk_protocol::circuit::PublicInput;
-use obelysk_protocol::circuit::continued::MAX_CONTINUED_TOKENS;
-use obelysk_protocol::circuit::continued::{Answer, Prefix, Text};
+use obelysk_protocol::circuit::continued::{Answer, MAX_CONTINUED_TOKENS, Prefix, Text};
 use obelysk_protocol::circuit::passes::MAX_SEGMENTS;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite};
 use obelysk_protocol::verifier::aggregate::LazyStatement;
@@ -21,7 +20,7 @@ use obelysk_protocol::verifier::continued::{Link, LinkHeader};
 use obelysk_protocol::verifier::groups::{AssembleError, ProofLayout, join_link, join_pieces};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::{Checkpoint, Registration, VerifyError};
+use obelysk_protocol::verifier::{Checkpoint, VerifyError};
 use obelysk_shard::continued::History;
 use obelysk_shard::group::ProofSeed;
 use std::ops::Range;
@@ -219,7 +218,7 @@ impl GroupJobSpec {
 
     /// Returns the groups and their spans.
     #[must_use]
-    pub fn layout(&self, model: &Registration<'_>) -> ProofLayout {
+    pub fn layout(&self, model: &Registered) -> ProofLayout {
         model.layout_of(self.text(&self.own.input()))
     }
 
@@ -310,7 +309,7 @@ impl GroupJobSpec {
         let input = self.own.input_with_output(output);
         match self.link_statement(state_roots) {
             None => LazyStatement::new::<S>(model, input, self.own.mode),
-            Some(link) => LazyStatement::for_link(&model.into(), input, link),
+            Some(link) => LazyStatement::for_link(model, input, link),
         }
     }
 
@@ -367,8 +366,8 @@ impl GroupJobSpec {
         // The pieces supply the boundary values.
         let header = (challenge.values).header_for::<S>(model, &self.own, Vec::new());
         match self.link_statement(&challenge.state_roots) {
-            None => join_pieces(&model.into(), header, pieces),
-            Some(link) => join_link(&model.into(), LinkHeader::new(header, &link, &[]), pieces),
+            None => join_pieces(model, header, pieces),
+            Some(link) => join_link(model, LinkHeader::new(header, &link, &[]), pieces),
         }
     }
 }

@@ -10,11 +10,10 @@
 //! as `i64` |
 //! | prove | the group's piece of the proof |
 //!
-//! `group_job.rs` has the blobs of a continued proof's links, and `earlier_formats/job_bytes.rs` those
-//! of jobs without groups.
+//! `group_job.rs` has the blobs of a continued proof's links.
 
-use crate::earlier_formats::{job_bytes::segment_items, modes::JobMode};
 use crate::error::Error;
+use crate::ungrouped::modes::JobMode;
 use obelysk_gates::compressed::Statement;
 use obelysk_protocol::PROTOCOL_VERSION;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
@@ -26,16 +25,14 @@ use obelysk_protocol::field::QM31;
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{LazyStatement, boundary_count, open_statement};
+use obelysk_protocol::verifier::aggregate::LazyStatement;
+use obelysk_protocol::verifier::boundary::boundary_count;
 use obelysk_protocol::verifier::bytes::{BytesError, Reader};
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::seed::open_statement;
 use obelysk_protocol::verifier::text::TextOpening;
 use obelysk_shard::hiding::SharedKeys;
-
-pub use crate::earlier_formats::job_bytes::{
-    Boundaries, claims_to_bytes, decode_claims, decode_segment, segment_to_bytes,
-};
 
 const MAGIC: [u8; 4] = *b"OBKJ";
 /// Maximum number of output channels or segments in a challenge; the same limit as in a proof
@@ -73,13 +70,11 @@ pub enum JobBytesError {
 }
 
 /// Returns a function that labels a decoding error with the kind of blob.
-#[doc(hidden)]
 pub fn decode_error(what: &'static str) -> impl Fn(BytesError) -> JobBytesError {
     move |source| JobBytesError::Bytes { what, source }
 }
 
 /// Fails if a blob has bytes left after decoding.
-#[doc(hidden)]
 pub fn expect_end(what: &'static str, reader: &Reader<'_>) -> Result<(), JobBytesError> {
     match reader.remaining() {
         0 => Ok(()),
@@ -175,20 +170,13 @@ impl Permit {
     }
 }
 
-/// Returns the number of work items of each kind in a job of `tokens` tokens: one for each layer
-/// group, or without groups for each segment.
-#[must_use]
-pub fn items_per_kind(model: &Registered, tokens: usize) -> usize {
-    segment_items(model, tokens).unwrap_or_else(|| model.groups().count())
-}
-
 /// The specification of a proof job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JobSpec {
     /// Model id.
     pub model: Digest,
     /// Proof mode, by default 2. A layer group has one opening in every mode; see
-    /// [`crate::earlier_formats::modes`].
+    /// [`crate::ungrouped::modes`].
     pub mode: u8,
     /// Token ids: a decoder's prompts with their completions. The job's token lists follow if it
     /// has any, so read the ids through [`Self::token_ids`].
@@ -259,7 +247,6 @@ impl JobSpec {
     /// # Errors
     /// [`Error::NotCompressible`] unless this is one greedy and exact answer, with at most choices, of a model whose
     /// proofs can be compressed.
-    #[doc(hidden)]
     pub fn padded(&self, model: &Registered) -> Result<Self, Error> {
         let padded = Padded::new(&model.descriptor, &self.input());
         let input = padded
@@ -393,7 +380,6 @@ pub struct Challenge {
     /// An encoder's pooled output. Empty for a decoder.
     pub output: Vec<i64>,
     /// The Merkle root of each group's values, and then that of the hidden tokens if there are any.
-    /// Earlier formats have one root for each segment, or one in all.
     pub roots: Vec<Digest>,
     /// The grinding (proof-of-work) nonce that precedes the seed.
     pub seed_nonce: u64,

@@ -28,7 +28,6 @@ use std::ops::Range;
 use std::path::Path;
 
 /// A GPU's memory divided by this number is reserved for weight tiles (blocks of weight matrices).
-#[doc(hidden)]
 pub const TILE_MEMORY_DIVISOR: usize = 4;
 
 /// Returns the memory budget for cached weights and tiles.
@@ -67,7 +66,6 @@ pub trait Prover {
     ///
     /// # Errors
     /// Same as [`Prover::prove`]; also fails if the model's proofs cannot be continued.
-    #[doc(hidden)]
     fn prove_chain(
         &self,
         _answer: &Answer,
@@ -82,7 +80,6 @@ pub trait Prover {
     ///
     /// # Errors
     /// Fails if the model does not give this checkpoint, or its proofs cannot be continued.
-    #[doc(hidden)]
     fn restore_state(&self, _checkpoint: &Checkpoint) -> Result<TextState, JobError> {
         Err(cannot_continue())
     }
@@ -91,7 +88,6 @@ pub trait Prover {
     ///
     /// # Errors
     /// Fails if the ids do not suit the model, or its proofs cannot be continued.
-    #[doc(hidden)]
     fn compute_state(&self, _ids: &[u32]) -> Result<TextState, JobError> {
         Err(cannot_continue())
     }

@@ -12,9 +12,7 @@ pub trait Nodes: Send + Sync {
     /// Returns the memory to which the links of this model's continued proofs are cut.
     ///
     /// # Errors
-    /// [`Error::Cluster`] if no coordinator answers, and
-    /// [`RequestError::NotContinuable`](crate::error::RequestError::NotContinuable) if the nodes
-    /// cannot prove links.
+    /// [`Error::Cluster`] if no coordinator answers.
     fn link_memory(&self, model: &ModelFolder) -> Result<u64, Error>;
 
     /// Submits a job with a priority from 0 to 9, and waits for its result.

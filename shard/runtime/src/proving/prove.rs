@@ -9,13 +9,13 @@ use super::admission::admit_registered;
 use super::job_bytes::JobSpec;
 use super::local_prover::{self, Prover};
 use super::{caches, gpu_fault, hidden};
-use crate::earlier_formats::modes::JobMode;
 use crate::error::{ClusterError, Error, ProofFault, RequestError};
 use crate::host::Host;
 use crate::inference::generate::Tokens;
 use crate::models::model_files::ModelFiles;
 use crate::models::model_folder::ModelFolder;
 use crate::text::prompts::check_text_size;
+use crate::ungrouped::modes::JobMode;
 use obelysk_cuda::gpu::Gpu;
 use obelysk_cuda::{Device as _, DeviceError, attempt};
 use obelysk_model::import::ImportError;
@@ -34,7 +34,7 @@ use obelysk_shard::local::Phases;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
-pub use crate::earlier_formats::modes::{check_nodes_can_prove, check_provable_on_nodes};
+pub use crate::ungrouped::modes::{check_nodes_can_prove, check_provable_on_nodes};
 
 /// The duration of one phase.
 #[derive(Clone, Debug, Serialize)]
@@ -119,7 +119,6 @@ impl PendingJob {
     }
 
     /// Makes this the job of the [padded statement](JobSpec::padded).
-    #[doc(hidden)]
     pub fn padded(self, model: &ModelFolder) -> Result<Self, Error> {
         let spec = self.spec.padded(&model.registered)?;
         admit_registered(&model.registered, &spec)?;

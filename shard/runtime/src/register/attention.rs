@@ -39,7 +39,7 @@ impl Attention {
         // A registration from elsewhere can mix both kinds.
         let is_settled = match (self, descriptor.int16()) {
             (Self::Standard, Some(model)) => {
-                (model.layers.iter()).all(|layer| !layer.features().fine_attention)
+                (model.layers.iter()).all(|layer| !layer.features.fine_attention)
             }
             _ => self == Self::of(descriptor),
         };
@@ -60,7 +60,6 @@ impl Attention {
 impl RegisterOptions {
     /// Returns the options with which the folder of a registered model gives its twin with fine
     /// attention.
-    #[doc(hidden)]
     #[must_use]
     pub fn converting(self, model: &Registered) -> Self {
         self.attention(Attention::Fine)

@@ -16,13 +16,12 @@ use std::path::Path;
 pub enum Basis {
     /// Spreads outliers over all channels, which is more precise for large models.
     Rotated,
-    /// Keeps the checkpoint's channels, as earlier releases do.
+    /// Keeps the checkpoint's channels.
     Original,
 }
 
 impl Basis {
     /// Applies the requested basis, or the model's default, to a plan.
-    #[doc(hidden)]
     pub fn apply(requested: Option<Self>, plan: Plan) -> Result<Plan, StepError> {
         if requested.map_or(plan.is_rotated_by_default(), |basis| basis == Self::Rotated) {
             plan.with_rotated_basis()

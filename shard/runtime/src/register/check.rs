@@ -23,7 +23,7 @@ use obelysk_model::import::TextTokenizer;
 use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::aggregate::MINIMUM_SECURITY_BITS;
-use obelysk_protocol::verifier::groups::{ProofLayout, span_circuit};
+use obelysk_protocol::verifier::groups::span_circuit;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::statement::Statement;
 use obelysk_protocol::verifier::{VerifyError, soundness};
@@ -152,7 +152,8 @@ pub fn span_circuits(
     model: &Registered,
     statement: &Statement,
 ) -> Result<Vec<Circuit>, VerifyError> {
-    ProofLayout::new(model, &statement.input)
+    model
+        .layout(statement.input.tokens())
         .spans()
         .map(|span| span_circuit(model, statement, span).map(Cow::into_owned))
         .collect()
@@ -621,7 +622,7 @@ fn function_tables_check(equal: bool) -> Check {
     )
 }
 
-/// Returns whether two descriptors are equal, ignoring two fields that earlier releases wrote
+/// Returns whether two descriptors are equal, ignoring two fields that stored registrations have
 /// differently: the name, which no circuit reads, and a missing logit scale, which only rules out
 /// sampling.
 fn same_function(claimed: &Descriptor, mut recomputed: Descriptor) -> bool {

@@ -1,9 +1,9 @@
 //! Finds, from a float model's shape alone, the form in which a contract can verify it.
 
 use super::limits::ESTIMATED_TOKENS;
-use super::{Basis, CHAIN_RATE, Precision, Recipe, RegisterOptions, Weights, layer_count};
-use crate::earlier_formats::purposes::cheapest_for_contract;
+use super::{CHAIN_RATE, Precision, Recipe, RegisterOptions, Weights, layer_count};
 use crate::error::{Error, RegistrationError};
+use crate::ungrouped::purposes::cheapest_for_contract;
 use obelysk_model::import::ModelConfig;
 use obelysk_model::validate::{add_logit_cap, default_outline, int8_outline};
 use obelysk_protocol::circuit::PublicInput;
@@ -16,11 +16,10 @@ use obelysk_shard::registration::blank_input;
 pub type ContractCheck<'a> = &'a dyn Fn(&Registered, &PublicInput) -> Result<u64, String>;
 
 /// Returns a registration, with roots that commit to nothing, whose shortest proof fits the
-/// contract. Unless the options decide, it has int16 weights if a typical text fits, because those
-/// keep the model's answers and clusters support them, and layer groups if they save gas.
+/// contract. Unless the options decide, it has int16 weights, and layer groups if they save gas.
 ///
 /// # Errors
-/// No form fits.
+/// It does not fit.
 pub fn forecast(
     config: &ModelConfig,
     options: &RegisterOptions,
@@ -36,34 +35,28 @@ pub fn forecast(
             &blank_input(&model.descriptor, rows.min(max_rows).max(1)),
         )
     };
-    let attempt = |outline, rows: usize| -> Result<Registered, Error> {
-        let mut outline = with_all_layers(outline, config, recipe)?;
-        match &mut outline {
-            Descriptor::Encoder(model) => model.blowup_log = CHAIN_RATE,
-            Descriptor::Decoder(model) => model.blowup_log = CHAIN_RATE,
-            Descriptor::Language(model) => {
-                Precision::apply_to_outline(options.precision.or(recipe.precision), model)
-            }
-        }
-        let typical_gas = |model: &Registered| gas(model, ESTIMATED_TOKENS).unwrap_or(u64::MAX);
-        let registered = cheapest_for_contract(&outline, options, recipe, typical_gas)?;
-        gas(&registered, rows).map_err(RegistrationError::NotForContract)?;
-        Ok(registered)
-    };
-    let needs_int16 = options.basis == Some(Basis::Rotated)
-        || options.precision == Some(Precision::Extended)
-        || options.slice_weights.is_some();
     let int8 = match config {
-        ModelConfig::Decoder(config) if !needs_int16 => int8_outline(config),
+        ModelConfig::Decoder(config) if options.weights == Some(Weights::Int8) => {
+            int8_outline(config)
+        }
         _ => None,
     };
-    match (options.weights, int8) {
-        (Some(Weights::Int8), Some(int8)) => attempt(int8, 1),
-        (None, Some(int8)) => attempt(default_outline(config)?, ESTIMATED_TOKENS)
-            .or_else(|_| attempt(int8, 1))
-            .or_else(|_| attempt(default_outline(config)?, 1)),
-        _ => attempt(default_outline(config)?, 1),
+    let outline = match int8 {
+        Some(outline) => outline,
+        None => default_outline(config)?,
+    };
+    let mut outline = with_all_layers(outline, config, recipe)?;
+    match &mut outline {
+        Descriptor::Encoder(model) => model.blowup_log = CHAIN_RATE,
+        Descriptor::Decoder(model) => model.blowup_log = CHAIN_RATE,
+        Descriptor::Language(model) => {
+            Precision::apply_to_outline(options.precision.or(recipe.precision), model)
+        }
     }
+    let typical_gas = |model: &Registered| gas(model, ESTIMATED_TOKENS).unwrap_or(u64::MAX);
+    let registered = cheapest_for_contract(&outline, options, recipe, typical_gas)?;
+    gas(&registered, 1).map_err(RegistrationError::NotForContract)?;
+    Ok(registered)
 }
 
 /// Gives an outline the layers and the cap on logits of `config`, and the format of `recipe`.
@@ -133,16 +126,16 @@ mod tests {
     }
 
     #[test]
-    fn int16_is_chosen_unless_only_int8_fits_a_typical_text() {
+    fn int8_is_chosen_only_on_request() {
         use Weights::{Int8, Int16};
         let config = ModelConfig::Decoder(preset_config(&preset::named("smollm2").unwrap()));
         let any = RegisterOptions::default();
         // The numbers are the most tokens that a contract takes with int16 and with int8 weights.
         for (options, [int16, int8], expected) in [
             (any, [100, 100], Some(Int16)),
-            (any, [10, 100], Some(Int8)),
+            (any, [10, 100], Some(Int16)),
             (any, [10, 0], Some(Int16)),
-            (any, [0, 0], None),
+            (any, [0, 100], None),
             (any.weights(Int8), [100, 100], Some(Int8)),
             (any.weights(Int16), [0, 100], None),
             (any.precision(Precision::Extended), [10, 100], Some(Int16)),

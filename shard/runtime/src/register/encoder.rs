@@ -124,7 +124,6 @@ impl<'a> Encoder<'a> {
     }
 
     /// Returns whether a GPU was selected.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_gpu(&self) -> bool {
         self.gpu.is_some()

@@ -1,8 +1,7 @@
-//! Decides what happens to a model whose int16 form needs layer features, which format 2 cannot
-//! describe.
+//! Decides whether an int16 decoder may get layer features that it does not need.
 
 use super::{RegisterOptions, Suite};
-use crate::earlier_formats::purposes;
+use crate::ungrouped::purposes;
 
 /// How a registration treats layer features.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -10,9 +9,7 @@ pub enum FeaturePolicy {
     /// They are used.
     #[default]
     Use,
-    /// Int8 weights are preferred to them, because the name is registered with those.
-    KeepInt8,
-    /// They are used only if needed or requested, so that earlier releases' ids stay.
+    /// They are used only if needed or requested, because they cost gas.
     ForContract,
 }
 

@@ -11,22 +11,17 @@ use serde::{Deserialize, Serialize};
 /// descriptor) are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[non_exhaustive]
 pub enum Format {
-    /// Readable by earlier releases. A prompt is guaranteed a unique answer only if the weights
-    /// have been checked.
-    #[cfg_attr(feature = "clap", value(name = "2"))]
+    /// A prompt is guaranteed a unique answer only if the weights have been checked.
     V2,
     /// A prompt is guaranteed a unique answer, regardless of the weights.
-    #[cfg_attr(feature = "clap", value(name = "3"))]
     #[default]
     V3,
 }
 
 impl Format {
     /// Refuses a model that has a layer feature, if this format cannot describe it.
-    #[doc(hidden)]
     pub fn check_feature(self, feature: Option<&'static str>) -> Result<(), Error> {
         match feature {
             Some(feature) if self == Self::V2 => {
@@ -37,7 +32,6 @@ impl Format {
     }
 
     /// Returns the format of a descriptor.
-    #[doc(hidden)]
     pub fn of(descriptor: &Descriptor) -> Self {
         if encode::version(descriptor) < 3 {
             Self::V2
@@ -47,7 +41,6 @@ impl Format {
     }
 
     /// Returns the descriptor sections that this format contains.
-    #[doc(hidden)]
     pub fn sections(self) -> Sections {
         match self {
             Self::V2 => Sections::default(),

@@ -3,10 +3,10 @@
 
 use super::purpose::Purpose;
 use super::{Attention, Recipe, RegisterOptions, Security, Trees, has_hidden_weights};
-use crate::earlier_formats::choice::TreeChoice;
-use crate::earlier_formats::trees::EarlierTrees;
 use crate::error::{Error, RegistrationError};
 use crate::models::model_folder::ModelFolder;
+use crate::ungrouped::choice::TreeChoice;
+use crate::ungrouped::trees::UngroupedTrees;
 use obelysk_model::import::is_new_family;
 use obelysk_model::quantise::QuantiseOptions;
 use obelysk_model::weights::segment_shapes;
@@ -63,7 +63,7 @@ pub struct Layout {
 pub(super) enum Commitments {
     /// One tree for each group. There are at least two.
     Groups(Groups),
-    Earlier(EarlierTrees),
+    Ungrouped(UngroupedTrees),
 }
 
 impl LayoutRequest {
@@ -93,7 +93,6 @@ impl LayoutRequest {
     }
 
     /// Applies the defaults of the family whose configuration is in `folder`.
-    #[doc(hidden)]
     #[must_use]
     pub fn for_family_of(self, folder: &Path) -> Self {
         Self {
@@ -112,15 +111,14 @@ impl LayoutRequest {
         source: Option<&Registered>,
     ) -> Result<Self, Error> {
         let suite = options.suite.id();
-        let existing = named.into_iter().chain(source);
-        let TreeChoice { trees, precedent } = TreeChoice::new(options, recipe, existing)?;
+        let TreeChoice { trees, precedent } = TreeChoice::new(options, recipe, named, source)?;
         options.check_attention(trees)?;
         let mut request = precedent.map_or(
             Self {
                 trees,
                 suite,
                 security: options.security,
-                group_count: options.groups,
+                group_count: options.group_count(),
                 kept_groups: None,
                 row_log: None,
                 blowup_log: None,
@@ -166,7 +164,7 @@ impl LayoutRequest {
             attention: Some(Attention::of(&model.descriptor)),
             prefers_fine_attention: false,
         };
-        match request.trees.earlier() {
+        match request.trees.ungrouped() {
             None => request,
             Some(trees) => Self {
                 kept_groups: None,
@@ -195,10 +193,10 @@ impl LayoutRequest {
         // float model would get.
         let mut attention = self.attention.unwrap_or_else(|| Attention::of(&descriptor));
         Attention::Standard.apply(&mut descriptor)?;
-        let (commitments, chosen_row_log) = match self.trees.earlier() {
+        let (commitments, chosen_row_log) = match self.trees.ungrouped() {
             None => self.choose_groups(&mut descriptor, layers)?,
             Some(trees) => (
-                Commitments::Earlier(trees),
+                Commitments::Ungrouped(trees),
                 trees.choose_row_log(&descriptor, layers, self.row_log)?,
             ),
         };
@@ -251,7 +249,7 @@ impl LayoutRequest {
         let commitments = if choice.groups.count() > 1 {
             Commitments::Groups(choice.groups)
         } else {
-            Commitments::Earlier(EarlierTrees::Joint)
+            Commitments::Ungrouped(UngroupedTrees::Joint)
         };
         Ok((commitments, Some(choice.row_log)))
     }
@@ -300,7 +298,7 @@ impl Layout {
     pub(super) const fn groups(&self) -> Option<&Groups> {
         match &self.commitments {
             Commitments::Groups(groups) => Some(groups),
-            Commitments::Earlier(_) => None,
+            Commitments::Ungrouped(_) => None,
         }
     }
 
@@ -326,7 +324,7 @@ impl Layout {
                 model = model.with_blank_groups(groups).map_err(groups_error)?;
                 self.security.parameters_for(&model)?.joint()
             }
-            Commitments::Earlier(trees) => trees.mark(self.security.parameters_for(&model)?),
+            Commitments::Ungrouped(trees) => trees.mark(self.security.parameters_for(&model)?),
         };
         Ok(model)
     }
@@ -339,7 +337,7 @@ impl Layout {
             Commitments::Groups(groups) => {
                 groups.count() as u64 * GroupTree::bytes(code_shape(descriptor).log_n())
             }
-            Commitments::Earlier(trees) => trees.committed_bytes(descriptor, codewords),
+            Commitments::Ungrouped(trees) => trees.committed_bytes(descriptor, codewords),
         }
     }
 }

@@ -11,9 +11,9 @@ mod features;
 mod finer;
 mod format;
 pub(crate) mod groups;
+mod int8;
 mod layout;
 pub mod limits;
-#[doc(hidden)]
 pub mod long_text;
 pub mod needs;
 pub mod on_cluster;
@@ -34,7 +34,6 @@ mod trees;
 
 pub use attention::Attention;
 pub use basis::{Basis, BasisGuess};
-#[doc(hidden)]
 pub use corrections::misreading;
 pub use features::FeaturePolicy;
 pub use format::Format;
@@ -50,7 +49,6 @@ pub use security::Security;
 pub use test_text::{Plans, SAMPLE_NOT_CONCLUSIVE, TestText, TestTextGuess};
 pub use trees::Trees;
 
-use crate::earlier_formats::{choice, commit, int8};
 use crate::error::{Error, RegistrationError};
 use crate::host::{Host, format_bytes};
 use crate::models::generation_notes::GenerationNotes;
@@ -61,6 +59,7 @@ use crate::models::model_folder::{ModelFolder, REGISTERED_FILE};
 use crate::models::pocket;
 use crate::proving::device::DeviceChoice;
 use crate::proving::hidden;
+use crate::ungrouped::{choice, commit};
 use encoder::Encoder;
 use finer::FinerOptions;
 use groups::WeightCommit;
@@ -194,8 +193,7 @@ pub fn register_with_encoder(
         return Err(RegistrationError::ClassifierInContract.into());
     }
     let is_hybrid = |config| matches!(config, ModelConfig::Decoder(it) if it.is_hybrid());
-    let has_groups = trees == Trees::Groups && options.groups != Some(1);
-    if (for_contract || !has_groups) && read_config(source).is_ok_and(is_hybrid) {
+    if (for_contract || trees != Trees::Groups) && read_config(source).is_ok_and(is_hybrid) {
         return Err(RegistrationError::UnsupportedHybridLayout.into());
     }
     let commit_options = CommitOptions::of(options);
@@ -244,11 +242,9 @@ pub fn register_with_encoder(
         slice_weights: options
             .slice_weights
             .or_else(|| slices::weights_limit(existing.as_ref()?, source)),
-        features: match existing_descriptor {
-            Some(Descriptor::Decoder(_)) if !for_contract => FeaturePolicy::KeepInt8,
-            _ => FeaturePolicy::for_options(options),
-        },
+        features: FeaturePolicy::for_options(options),
     };
+    let request = int8::complete_request(request, source, existing_descriptor, for_contract);
     let mut quantiser = Quantiser::new(host, source, home.unfinished_folder(name))
         .with_encoder(encoder.clone())
         .with_finer_options(finer)
@@ -265,11 +261,7 @@ pub fn register_with_encoder(
             )?;
             return commit_integer_model(host, encoder, commit_options, &layout, dest, None);
         }
-        let quantised = if for_contract {
-            int8::quantise_for_contract(host, &mut quantiser, request, dest)?
-        } else {
-            quantiser.quantise(request, dest)?
-        };
+        let quantised = quantiser.quantise(request, dest)?;
         if hidden {
             host.fidelity(&quantised.report);
         }
@@ -283,15 +275,7 @@ pub fn register_with_encoder(
     for (_, note) in GenerationNotes::of(&model).lines() {
         host.note(&note);
     }
-    let is_new = existing.is_none();
-    choice::note_limits(
-        host,
-        options,
-        defaults.recipe,
-        trees,
-        is_new,
-        &model.registered,
-    );
+    choice::note_limits(host, options, defaults.recipe, trees, &model.registered);
     Ok(model)
 }
 
@@ -578,7 +562,7 @@ fn commit_integer_model(
             hidden::register_with(encoder, model, groups, security, manifest, dest, &progress)?
         }
         Commitments::Groups(groups) => commit.run(suite, groups),
-        Commitments::Earlier(trees) => trees.commit(&commit, suite, codewords),
+        Commitments::Ungrouped(trees) => trees.commit(&commit, suite, codewords),
     };
     bar.finish();
     // This file is written last, because its presence marks the folder as complete.

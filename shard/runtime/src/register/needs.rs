@@ -1,8 +1,8 @@
 //! Estimates the memory, disk space and time that a cluster needs to register a model. A *machine*
 //! here is one node process, which has a node for each of its GPUs.
 
-use crate::earlier_formats::trees::EarlierTrees;
 use crate::error::Error;
+use crate::ungrouped::trees::UngroupedTrees;
 use obelysk_model::import::{DecoderSpec, ModelConfig};
 use obelysk_model::validate::{Costs, DEFAULT_RATE, ResourceEstimate, default_outline};
 use obelysk_model::weights::segment_shapes;
@@ -96,7 +96,7 @@ pub(super) struct SegmentSizes {
 pub(super) struct ModelSizes<'a> {
     pub(super) descriptor: &'a Descriptor,
     /// The trees, unless they are layer groups.
-    pub(super) earlier: Option<EarlierTrees>,
+    pub(super) earlier: Option<UngroupedTrees>,
     pub(super) groups: Option<&'a Groups>,
     pub(super) segments: Vec<SegmentSizes>,
     /// The residual streams that one segment's steps pass to the next segment.
@@ -124,7 +124,7 @@ pub fn estimate(config: &DecoderSpec, model: &Registered) -> Result<Registration
             weight_bytes: WEIGHT_BYTES * weights as u64,
         }
     };
-    let earlier = EarlierTrees::of(model);
+    let earlier = UngroupedTrees::of(model);
     let groups = earlier.is_none().then(|| model.groups());
     let sizes = ModelSizes {
         descriptor,

@@ -38,7 +38,7 @@ impl Suite {
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[non_exhaustive]
 pub enum Weights {
-    /// 8 bits with one scale per channel. Use it for on-chain verification.
+    /// 8 bits with one scale per channel. Whole proofs take less gas, but such a model cannot sample.
     Int8,
     /// 16 bits with one scale per matrix. Precise enough to preserve the answers of published
     /// models.
@@ -189,8 +189,8 @@ impl RegisterOptions {
         self
     }
 
-    /// Sets the precision of a decoder's weights. The default is int16 where the architecture
-    /// allows it.
+    /// Sets the precision of a decoder's weights. The default is int16, but a registered name keeps
+    /// int8 weights.
     #[must_use]
     pub fn weights(mut self, weights: impl Into<Option<Weights>>) -> Self {
         self.weights = weights.into();
@@ -250,8 +250,8 @@ impl RegisterOptions {
 
     /// Sets the precision of a 16-bit decoder's attention weights, which is part of the model id.
     /// It changes no weight, so the source may be the folder of a registered model. Without this
-    /// option, a registered name or source keeps its attention. Otherwise a family that was added after
-    /// release 0.2.1 gets the fine one where that is possible, and others the standard one.
+    /// option, a registered name or source keeps its attention. Otherwise a family with finer
+    /// defaults gets the fine one where that is possible, and others the standard one.
     #[must_use]
     pub fn attention(mut self, attention: impl Into<Option<Attention>>) -> Self {
         self.attention = attention.into();
@@ -260,7 +260,7 @@ impl RegisterOptions {
 
     /// If an int16 decoder diverges from its float model by more than 0.001 nats, quantises it again in
     /// the rotated basis and with extended precision, and keeps the best. [`Self::basis`] and
-    /// [`Self::precision`] take precedence. Families that were added after release 0.2.1 do this anyway.
+    /// [`Self::precision`] take precedence. Families with finer defaults do this anyway.
     #[must_use]
     pub fn try_finer(mut self, try_finer: bool) -> Self {
         self.try_finer = try_finer;
@@ -284,8 +284,8 @@ impl RegisterOptions {
 
     /// Sets which segments share their Merkle trees. It is part of the model id. Without this
     /// option, a name that is already registered keeps its trees, as does a source that is a
-    /// registered model. Otherwise they are [`Trees::Groups`], except with the Poseidon252 suite,
-    /// stored codewords or the defaults of an earlier release.
+    /// registered model. Otherwise they are [`Trees::Groups`], except with the Poseidon252 suite or
+    /// stored codewords. Only a contract gains from other trees.
     #[must_use]
     pub fn trees(mut self, trees: impl Into<Option<Trees>>) -> Self {
         self.trees = trees.into();
@@ -293,8 +293,9 @@ impl RegisterOptions {
     }
 
     /// Divides the layers into this many groups, instead of a number that follows from the model's
-    /// shape. One proof uses at most one node per group, and each group makes it larger. One group
-    /// means [`Trees::Joint`]. It is part of the model id.
+    /// shape. One proof uses at most one node per group, and each group makes it larger. A count of
+    /// one gives two, except for a contract, where it means [`Trees::Joint`]. It is part of the
+    /// model id.
     #[must_use]
     pub fn groups(mut self, count: impl Into<Option<usize>>) -> Self {
         self.groups = count.into();

@@ -32,7 +32,7 @@ impl Precision {
             .int16()
             .into_iter()
             .flat_map(|model| &model.layers);
-        if layers.any(|layer| layer.features().mix_fraction != 0) {
+        if layers.any(|layer| layer.features.mix_fraction != 0) {
             Self::Extended
         } else {
             Self::Standard
@@ -56,16 +56,13 @@ impl Precision {
             .iter_mut()
             .filter(|layer| layer.has_attention())
         {
-            let mut features = layer.features();
-            features.mix_fraction = LayerFeatures::MAX_MIX_FRACTION;
-            layer.o.low += features.mix_fraction;
-            layer.set_features(&features);
+            layer.features.mix_fraction = LayerFeatures::MAX_MIX_FRACTION;
+            layer.o.low += LayerFeatures::MAX_MIX_FRACTION;
         }
     }
 
     /// Applies the requested precision, or the model's default, to a plan that has its format and
     /// basis.
-    #[doc(hidden)]
     pub fn apply(
         requested: Option<Self>,
         plan: Plan,
@@ -75,7 +72,7 @@ impl Precision {
             .layout()
             .int16()
             .is_some_and(|model| model.has_one_witness());
-        // For the contract, a model without features keeps the id that earlier releases gave it.
+        // For the contract, a model without features gets none, because they cost gas.
         let is_optional = policy == FeaturePolicy::ForContract && plan.first_feature().is_none();
         match requested {
             Some(Self::Extended) if has_one_witness => Ok(plan.with_extended_precision()),

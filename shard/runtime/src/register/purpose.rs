@@ -2,7 +2,6 @@
 //! weights are downloaded.
 
 use super::{Format, Precision, RegisterOptions, Suite, Trees, Weights, contract};
-use crate::earlier_formats::purposes;
 use crate::error::{Error, RegistrationError};
 use crate::extension::Extension;
 use crate::host::Host;
@@ -11,6 +10,7 @@ use crate::models::local_source::LocalSource;
 use crate::models::pocket::{self, POCKET};
 use crate::models::resolve::check_request;
 use crate::models::sources::{self, MINILM_NAME};
+use crate::ungrouped::purposes;
 use obelysk_model::fetch::Source;
 use obelysk_model::import::{ModelConfig, read_config};
 use obelysk_model::validate::preset_config;
@@ -26,7 +26,7 @@ pub enum Purpose {
     Starknet,
     /// Neither the registration nor the proofs reveal the weights.
     Private,
-    /// Proofs are smaller, but clusters prove more slowly.
+    /// Proofs are as small as they can be, but at most two nodes work on each.
     SmallProofs,
 }
 
@@ -103,7 +103,7 @@ pub(super) fn fit_contract(
         expected.weights = options.weights.or(Weights::of(descriptor));
         expected.precision = options.precision.or(Some(Precision::of(descriptor)));
         expected.format = options.format.or(Some(Format::of(descriptor)));
-    } else if !options.is_for(Purpose::SmallProofs) {
+    } else {
         // The model's size is known now, so the forecast can choose the trees.
         expected.trees = requested.trees;
     }
@@ -151,9 +151,11 @@ fn conflict(options: &RegisterOptions) -> Option<&'static str> {
     if options.is_for(Purpose::Starknet) && options.hidden {
         Some("a contract cannot verify hidden weights: choose --for starknet or --for private")
     } else if options.is_for(Purpose::Private) && has_public_format {
-        Some("hidden weights have 16 bits and their own format: remove --weights and --format")
+        Some("hidden weights have 16 bits and their own format: remove --weights")
+    } else if options.is_for(Purpose::SmallProofs) && !options.wants_fewest_groups() {
+        Some("small proofs have the fewest groups: remove --groups")
     } else {
-        purposes::conflict(options)
+        None
     }
 }
 

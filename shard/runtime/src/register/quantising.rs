@@ -7,11 +7,11 @@
 use super::Weights;
 use super::encoder::Encoder;
 use super::finer::{Candidates, FinerOptions};
+use super::int8;
 use super::progress::ProgressFolder;
 use super::streaming::{Attempt, StreamingDriver};
 use super::{Basis, CommitOptions, FeaturePolicy, Format, Plans, Precision, TestText, Trees};
 use crate::Error;
-use crate::earlier_formats::int8;
 use crate::error::RegistrationError;
 use crate::host::{Host, format_bytes};
 use crate::models::defaults::Defaults;
@@ -47,7 +47,7 @@ pub enum QuantiseGoal {
 pub struct QuantiseRequest {
     /// The log2 of the inverse code rate, or `None` for the default.
     pub blowup_log: Option<u8>,
-    /// Precision of a decoder's weights. The default is int16 if the architecture supports it.
+    /// Precision of a decoder's weights. The default is int16.
     pub weights: Option<Weights>,
     /// Whether the weights must stay secret.
     pub hidden: bool,
@@ -106,7 +106,7 @@ pub struct Quantiser<'a> {
     /// One folder for each way to quantise that may be tried.
     progress: Vec<ProgressFolder>,
     finer: FinerOptions,
-    /// Whether the settings of generation are read as by releases before 0.2.2.
+    /// Whether the settings of generation are read without corrections, to keep a stored id.
     is_uncorrected: bool,
     /// Encodes and hashes the segments that are committed while they are in memory.
     encoder: Encoder<'a>,

@@ -108,12 +108,12 @@ impl WorstCase {
 /// largest. Spans only get shorter as statements grow.
 fn merged_layouts(model: &Registered, max_rows: usize) -> Vec<(usize, ProofLayout)> {
     let mut found = Vec::new();
-    let mut layout = ProofLayout::for_tokens(model, 1);
+    let mut layout = model.layout(1);
     for rows in 1..=max_rows {
         if layout.spans().all(|span| span.len() == 1) {
             break;
         }
-        let next = ProofLayout::for_tokens(model, rows + 1);
+        let next = model.layout(rows + 1);
         if next != layout || [ROWS_OF_MOST_BLOCKS, max_rows].contains(&rows) {
             found.push((rows, layout));
         }
@@ -143,7 +143,6 @@ impl Security {
     }
 
     /// Refuses a level that the hash suite with this id cannot reach.
-    #[doc(hidden)]
     pub fn check_suite(self, suite: u8) -> Result<(), Error> {
         if self == Self::Bits128 && suite == Poseidon252::ID {
             let cause = "the hash of contracts, Poseidon252, has about 125 bits against collisions";
@@ -154,7 +153,6 @@ impl Security {
 
     /// Refuses a level that a float model with these dimensions cannot reach, before any work is
     /// spent on quantising it.
-    #[doc(hidden)]
     pub fn check_config(self, config: &ModelConfig, suite: u8) -> Result<(), Error> {
         match validate::default_outline(config) {
             Ok(outline) => self.parameters(&outline, suite).map(|_| ()),
@@ -165,13 +163,11 @@ impl Security {
 
     /// Returns the parameters of this level for a model without layer groups, and the hash suite
     /// with this id.
-    #[doc(hidden)]
     pub fn parameters(self, descriptor: &Descriptor, suite: u8) -> Result<SecurityParams, Error> {
         self.solve(descriptor, suite, None)
     }
 
     /// Returns the parameters of this level for a registration's descriptor, suite and groups.
-    #[doc(hidden)]
     pub fn parameters_for(self, model: &Registered) -> Result<SecurityParams, Error> {
         self.solve(&model.descriptor, model.suite(), Some(model))
     }
@@ -221,7 +217,7 @@ impl Security {
         let needs_stretching = self.grinding(worst.degree.max(tau_degree) as f64) > 0;
         let codeword_len = f64::from(opening.log_n()).exp2();
         let leaf_degree = (MAX_TUPLE + 1) as f64;
-        let mut security = defaults.unpack();
+        let mut security = defaults;
         if needs_stretching {
             if suite == Poseidon252::ID {
                 return Err("its circuits have too many constraints for a contract's challenges");
@@ -243,7 +239,7 @@ impl Security {
             security.g_query = security.g_seed.max(defaults.g_query);
         }
         security.queries = self.queries(&opening, security.g_query);
-        model.security = security.pack();
+        model.security = security;
         if model.max_proofs() == Some(0) {
             return Err("its rows are too short to hide the weights from that many queries");
         }

@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[non_exhaustive]
 pub enum Trees {
-    /// One tree for all weights, and one for all values of a proof. Proofs are smallest, but a
-    /// cluster's coordinator does much of the work.
+    /// One tree for all weights, and one for all values of a proof. It suits a contract, and one
+    /// node proves it.
     Joint,
-    /// Every segment has its own trees. Readable by earlier releases.
+    /// Every segment has its own trees. One node proves it.
     Separate,
     /// Each group of layers has its own trees, and one node proves it. Proofs are small, and scale
     /// to many nodes.
@@ -19,8 +19,7 @@ pub enum Trees {
 }
 
 impl Trees {
-    /// Returns the value of `--trees`.
-    #[doc(hidden)]
+    /// Returns the name that `model show --json` prints.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Joint => "joint",
@@ -30,7 +29,7 @@ impl Trees {
     }
 }
 
-/// Joint trees, as in release 0.1.2. To get the home folder's default, set no trees.
+/// Joint trees. To get the default of a registration, set no trees.
 impl Default for Trees {
     fn default() -> Self {
         Self::Joint

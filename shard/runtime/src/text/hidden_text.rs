@@ -32,7 +32,6 @@ pub fn path(proof: &Path) -> PathBuf {
 /// # Errors
 /// An opening file is there already. It cannot be made again, so it is never replaced.
 #[cfg(feature = "prover")]
-#[doc(hidden)]
 pub fn check_unused(proof: &Path) -> Result<(), Error> {
     let path = path(proof);
     if path.symlink_metadata().is_err() {

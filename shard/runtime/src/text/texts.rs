@@ -230,7 +230,6 @@ impl TextDecoder {
     }
 
     /// Returns the end-of-sequence tokens, or none if they are unknown.
-    #[doc(hidden)]
     pub fn eos_ids(&self) -> &[u32] {
         self.eos_tokens.as_ref().map_or(&[], |eos| &eos.content)
     }

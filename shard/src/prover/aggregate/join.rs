@@ -9,7 +9,7 @@
 //! the joint point ζ (`zeta`). The combined row is a weighted sum of all folded rows, and a share
 //! is one segment's term of a sum.
 
-mod earlier_formats;
+mod ungrouped;
 
 use super::checks::{combine_opened_symbols, matches_claim, value_at, weighted_values};
 use super::part::RoundPart;

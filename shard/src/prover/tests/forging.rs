@@ -14,12 +14,12 @@ use crate::prover::opening::{
 use obelysk_protocol::field::{M31, ONE, QM31, ZERO, eq_vector, inner, mle_eval_base};
 use obelysk_protocol::transcript::{Blake2s, Transcript};
 use obelysk_protocol::verifier::bytes::Reader;
-use obelysk_protocol::verifier::earlier_formats::verify_own_opening;
 use obelysk_protocol::verifier::merkle::MerkleError;
 use obelysk_protocol::verifier::opening::{
     Claim, CombinedProof, OpeningError, OpeningParams, OpeningProof, OpeningShape, OracleClaim,
     Residual, absorb_statement, label,
 };
+use obelysk_protocol::verifier::ungrouped::verify_own_opening;
 
 /// log2 of the row length.
 const ROW_LOG: u32 = 6;

@@ -17,10 +17,10 @@ use crate::prover::opening::{OpeningInput, prove, tiles_value};
 use obelysk_protocol::field::{M31, QM31, mle_eval_base};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{HashSuite, Transcript};
-use obelysk_protocol::verifier::earlier_formats::verify_own_opening;
 use obelysk_protocol::verifier::opening::{
     Claim, OpeningError, OpeningParams, OpeningProof, OracleClaim, row_vars,
 };
+use obelysk_protocol::verifier::ungrouped::verify_own_opening;
 use obelysk_test_support::SplitMix64;
 
 /// Generates deterministic field elements: tests need variety, not secrecy.

@@ -10,8 +10,8 @@ use crate::prover::commitment::{CommittedValues, Oracle, RegisteredOracle, Regis
 use crate::prover::opening::{OpeningInput, prove};
 use obelysk_protocol::field::signed;
 use obelysk_protocol::transcript::{Blake2s, Poseidon252, Transcript};
-use obelysk_protocol::verifier::earlier_formats::verify_own_opening;
 use obelysk_protocol::verifier::opening::{OpeningParams, OracleClaim};
+use obelysk_protocol::verifier::ungrouped::verify_own_opening;
 use std::path::PathBuf;
 
 /// A file that is removed when the test ends.

@@ -11,8 +11,8 @@ use obelysk_protocol::field::M31;
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252, Transcript};
 use obelysk_protocol::verifier::bytes::Reader;
-use obelysk_protocol::verifier::earlier_formats::verify_own_opening;
 use obelysk_protocol::verifier::opening::{OpeningParams, OpeningProof, OpeningShape};
+use obelysk_protocol::verifier::ungrouped::verify_own_opening;
 
 fn assert_round_trip<S: HashSuite>(params: OpeningParams, spec: &[(usize, ClaimKind)]) {
     let case = Case::new::<S>(&Reference, 7, params, spec);

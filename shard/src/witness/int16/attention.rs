@@ -7,14 +7,14 @@ use super::features::{fill_latents, fill_projection_norm, fill_qk_norm};
 use super::row_blocks::{Run, TraceRows, narrowed, runs};
 use super::{fill_branch_input, fill_projection, scores, state};
 use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace};
-use obelysk_protocol::circuit::descriptor::{Int16Model, LayerParams};
+use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
 use obelysk_protocol::circuit::int16::{CARRY_LOW_BITS, FINE_BITS};
 use obelysk_protocol::circuit::passes::VisibleKeys;
 
 pub(super) fn fill(
     builder: &mut ColumnBuilder<'_>,
     model: &Int16Model,
-    spec: &LayerParams<'_>,
+    spec: &Int16Layer,
     keys: &VisibleKeys,
     rows: TraceRows,
     trace: &Int16LayerTrace,

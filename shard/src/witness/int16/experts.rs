@@ -4,7 +4,7 @@ use super::row_blocks::TraceRows;
 use super::softmax::{SoftmaxCell, SoftmaxTables, fill_normaliser};
 use super::{ColumnBuilder, fill_branch_input, fill_projection};
 use obelysk_model::infer::int16::ExpertsTrace;
-use obelysk_protocol::circuit::descriptor::{Experts, LayerParams, SigmoidRouting};
+use obelysk_protocol::circuit::descriptor::{Experts, Int16Layer, SigmoidRouting};
 use obelysk_protocol::circuit::int16::{
     EXCLUDED_OFFSET, LOGIT_LOW_LOG, Mass, SigmoidTable, WEIGHTED_FRACTION_LOG, coarse_activation,
     expert_key,
@@ -13,7 +13,7 @@ use obelysk_protocol::circuit::int16::{
 pub(super) fn fill(
     builder: &mut ColumnBuilder<'_>,
     rows: TraceRows,
-    layer: &LayerParams<'_>,
+    layer: &Int16Layer,
     spec: Experts,
     trace: &ExpertsTrace,
 ) {

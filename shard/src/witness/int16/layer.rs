@@ -8,7 +8,7 @@ use super::{
 use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace, row_range};
 use obelysk_protocol::circuit::Pass;
 use obelysk_protocol::circuit::continued::Text;
-use obelysk_protocol::circuit::descriptor::{DenseBlock, Int16Layer, Int16Model, LayerParams};
+use obelysk_protocol::circuit::descriptor::{DenseBlock, Int16Layer, Int16Model};
 use obelysk_protocol::circuit::short_block::ShortBlock;
 
 /// Fills the columns of `layer`, whose incoming hidden state is `state`.
@@ -37,7 +37,7 @@ pub(super) fn fill(
         count: pass.blocks.len(),
         ..all_rows
     };
-    let spec = &layer.unpack();
+    let spec = layer;
     let features = &spec.features;
     let state = row_range(state, pass.tokens.rows(), &(0..all_rows.rows()));
     let x = &state[..state.len().min(trace.u.len())];
@@ -118,7 +118,7 @@ pub(super) fn fill(
 fn fill_dense_block(
     builder: &mut ColumnBuilder<'_>,
     rows: TraceRows,
-    layer: &LayerParams<'_>,
+    layer: &Int16Layer,
     trace: &Int16LayerTrace,
     feature_trace: &FeatureTrace,
 ) {
@@ -130,7 +130,7 @@ fn fill_dense_block(
         return;
     };
     fill_feed_forward(builder, rows, &spec, trace);
-    for (i, down) in [spec.down, layer.down].into_iter().enumerate() {
+    for (i, down) in [&spec.down, &layer.down].into_iter().enumerate() {
         let name = DenseBlock::NAMES[i];
         features::fill_post_norm(builder, rows, name, name, down, block.eps[i], &norms[i]);
     }
@@ -139,7 +139,7 @@ fn fill_dense_block(
 fn fill_feed_forward(
     builder: &mut ColumnBuilder<'_>,
     rows: TraceRows,
-    spec: &LayerParams<'_>,
+    spec: &Int16Layer,
     trace: &Int16LayerTrace,
 ) {
     fill_projection(builder, rows, "gate", &trace.gate);

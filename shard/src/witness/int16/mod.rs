@@ -114,7 +114,6 @@ pub fn columns_with_features(
 ///
 /// # Errors
 /// As [`columns_with_features`].
-#[doc(hidden)]
 pub fn columns_of_text(
     model: &Int16Model,
     circuit: &Circuit,
@@ -145,7 +144,7 @@ pub(crate) fn witness_parts(
     // The columns of a soft cap are filled from a sum.
     parts.has_sums |= match trace {
         Trace::Embed(_) => false,
-        Trace::Layer { spec, .. } => spec.unpack().features.score_cap.is_some(),
+        Trace::Layer { spec, .. } => spec.features.score_cap.is_some(),
         Trace::Head { .. } => model.logit_cap().is_some(),
     };
     let mut builder = ColumnBuilder::with_parts(circuit, parts);

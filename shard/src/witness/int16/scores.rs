@@ -14,7 +14,7 @@ use obelysk_model::wide;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::continued::PAGE_LOG;
-use obelysk_protocol::circuit::descriptor::{Int16Model, LayerParams};
+use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
 use obelysk_protocol::circuit::int16::{Mass, ScoreCapTable};
 use obelysk_protocol::circuit::passes::VisibleKeys;
 use obelysk_protocol::field::M31;
@@ -27,7 +27,7 @@ const KEYS_PER_TILE: usize = 16;
 pub(super) fn fill(
     builder: &mut ColumnBuilder<'_>,
     model: &Int16Model,
-    spec: &LayerParams<'_>,
+    spec: &Int16Layer,
     keys: &VisibleKeys,
     rows: TraceRows,
     trace: &Int16LayerTrace,

@@ -101,7 +101,7 @@ impl Deployment {
             text: Id(blake3::hash(&bytes).into()),
         };
         for hop in self.replicas.iter().flat_map(Pipeline::route) {
-            if let Some(host) = hosts.get(&hop.host).filter(|host| host.can_admit) {
+            if let Some(host) = hosts.get(&hop.host) {
                 host.send(frame.clone(), Vec::new());
             }
         }

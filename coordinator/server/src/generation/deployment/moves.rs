@@ -21,7 +21,7 @@ const MAX_MOVES: usize = 8;
 pub(super) fn can_run_beside(route: &[Hop], others: &[Route], hosts: &Hosts) -> bool {
     let is_compatible = |hop: &Hop, other: &Hop| {
         let host = &hosts[&hop.host];
-        hop.host != other.host || hop == other || (host.can_keep_stages && !host.latency.has_gpu)
+        hop.host != other.host || hop == other || !host.latency.has_gpu
     };
     let mut others = others.iter().flatten();
     others.all(|other| route.iter().all(|hop| is_compatible(hop, other)))
@@ -98,7 +98,7 @@ impl Deployment {
             let new_route = self.replicas[new].route();
             for hop in self.replicas[old].route() {
                 let host = &hosts[&hop.host];
-                if from.rows > 0 && host.can_fork && new_route.contains(&hop) {
+                if from.rows > 0 && new_route.contains(&hop) {
                     let fork = ToNode::Fork {
                         model: Id(self.model),
                         from,

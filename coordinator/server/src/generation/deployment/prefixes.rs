@@ -19,7 +19,7 @@ impl Deployment {
         ids.extend(route.iter().map(|hop| hop.host));
         let model = Id(self.model);
         for id in ids {
-            if let Some(host) = hosts.get(&id).filter(|host| host.can_fork) {
+            if let Some(host) = hosts.get(&id) {
                 self.visited_hosts.insert(id);
                 let frame = ToNode::Fork {
                     model,

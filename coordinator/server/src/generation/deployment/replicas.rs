@@ -167,8 +167,6 @@ impl Deployment {
         tracing::info!(model = %Id(self.model), stages = route.len(), "generation pipeline changed");
         let nodes = route.iter().map(|hop| hosts[&hop.host].caller.key);
         replica.set_route(route.to_vec(), &nodes.collect::<Vec<_>>());
-        replica.can_speculate = route.iter().all(|hop| hosts[&hop.host].can_verify_drafts);
-        replica.can_fork = route.iter().all(|hop| hosts[&hop.host].can_fork);
         // With fewer nodes, each sequence takes more of a node's memory.
         self.requeue_beyond(
             &mut replica,
@@ -232,17 +230,6 @@ impl Deployment {
         if self.layout.is_empty() {
             return Vec::new();
         }
-        let is_able = |replica: &Pipeline| {
-            replica
-                .route()
-                .last()
-                .and_then(|hop| hosts.get(&hop.host))
-                .is_some_and(|host| host.missing_ability(prompt).is_none())
-        };
-        let is_any_able = self
-            .replicas
-            .iter()
-            .any(|own| !own.is_retiring && is_able(own));
         let seconds = |hop: &Hop| {
             Some(
                 hosts
@@ -276,7 +263,6 @@ impl Deployment {
         };
         let mut order: Vec<usize> = (0..self.replicas.len())
             .filter(|&i| !self.replicas[i].is_retiring)
-            .filter(|&i| !is_any_able || is_able(&self.replicas[i]))
             .collect();
         order.sort_by_cached_key(|&i| delay_us(i));
         order

@@ -17,15 +17,11 @@ impl Deployment {
     pub(in crate::generation) fn witnesses(
         &self,
         rows: usize,
-        has_decoding: bool,
         hosts: &Hosts,
     ) -> Vec<(HostId, NodeKeyId)> {
         let segments = 0..self.shape.segment_count();
         let is_able = |(id, host): &(&HostId, &Host)| {
-            host.can_rerun
-                && (host.can_decode || !has_decoding)
-                && self.shape.rows_within(&segments, host.sequence_bytes)
-                    >= rows + self.shape.state_rows()
+            self.shape.rows_within(&segments, host.sequence_bytes) >= rows + self.shape.state_rows()
                 && !host.is_draining
                 && self.layout.is_usable(**id, hosts)
         };

@@ -28,9 +28,6 @@ impl Pipeline {
         owner: Owner,
         prompt: &Prompt,
     ) -> Option<Prefix> {
-        if !self.can_fork {
-            return None;
-        }
         if let Some(scoring) = prompt.scoring {
             // The prompt's last row predicts token 0 of the completion, so it must reach the head again.
             let rows = (prompt.ids.len() + scoring.done).saturating_sub(1);
@@ -77,7 +74,7 @@ impl Pipeline {
         let SequenceRole::Retained(text) = &original.role else {
             return None;
         };
-        if text.cache_scope.is_none() || !self.can_fork || rows.rows < MIN_CHUNK_ROWS {
+        if text.cache_scope.is_none() || rows.rows < MIN_CHUNK_ROWS {
             return None;
         }
         let role = SequenceRole::Retained(text.clone());

@@ -277,16 +277,15 @@ fn wrong_lists_advance_no_sequence_of_their_pass() {
 }
 
 #[test]
-fn drafts_save_round_trips_unless_a_stage_is_too_old_for_them() {
+fn drafts_save_round_trips() {
     // The prompt contains its own completion, 30 to 54, with one wrong token.
     let mut prompt: Vec<u32> = (30..60).collect();
     prompt[15] = 7;
     let expected: Vec<_> = (30..=54).map(|id| (id, id == 54)).collect();
-    let round_trips = [false, true].map(|can_speculate| {
+    let round_trips = [Source::None, Source::Prompt].map(|source| {
         let mut pipeline = pipeline(&[1]);
-        pipeline.can_speculate = can_speculate;
         let sequence = pipeline.start(OWN, Prompt::new(prompt.clone(), 99, None), vec![54]);
-        pipeline.set_draft_source(sequence, Source::Prompt);
+        pipeline.set_draft_source(sequence, source);
         let (outputs, rounds) = run_until_idle(&mut pipeline);
         assert_eq!(tokens_of(&outputs, sequence), expected);
         assert_eq!(pipeline.reserved_rows(), 54);
@@ -329,7 +328,6 @@ fn a_prompt_starts_from_finished_rows_of_its_own_scope_and_route() {
         prompt
     };
     let mut pipeline = pipeline(&[1, 2]);
-    pipeline.can_fork = true;
     let first = pipeline.start(OWN, scoped(&[5; 20], 1), Vec::new());
     pipeline.start(OWN, Prompt::new(vec![5; 20], 3, None), Vec::new());
     let turn = [&[5; 20][..], &[20, 21, 22, 7]].concat();
@@ -361,7 +359,6 @@ fn a_prompt_starts_from_finished_rows_of_its_own_scope_and_route() {
 #[test]
 fn scoring_an_answer_that_was_generated_here_feeds_no_prompt_again() {
     let mut pipeline = pipeline(&[1, 2]);
-    pipeline.can_fork = true;
     let generated = pipeline.start(OWN, Prompt::new(vec![5; 20], 3, None), Vec::new());
     run_until_idle(&mut pipeline);
     let text = |answer: [u32; 3], is_repeat| {
@@ -406,7 +403,6 @@ fn a_free_position_is_an_ordinary_token_to_the_stages() {
 #[test]
 fn rows_serve_no_other_credential() {
     let mut pipeline = pipeline(&[1]);
-    pipeline.can_fork = true;
     let mut text = Prompt::new(vec![5; 20], 1, None);
     text.cache_scope = Some(Id([1; 32]));
     pipeline.start(OWN, text.clone(), Vec::new());
@@ -483,7 +479,6 @@ pub(in crate::generation) fn penalised() -> Decoding {
 #[test]
 fn the_head_gets_a_decoding_with_the_completion_and_its_draft() {
     let mut pipeline = pipeline(&[1]);
-    pipeline.can_speculate = true;
     let prompt = Prompt::with_decoding((30..60).collect(), 9, &penalised());
     let sequence = pipeline.start(OWN, prompt, Vec::new());
     // Otherwise a job that omits the decoding could get the last stage blamed.

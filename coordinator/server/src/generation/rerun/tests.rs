@@ -119,9 +119,10 @@ async fn only_a_lying_stage_is_blamed_for_a_drafted_resumed_penalised_or_scored_
         for liar in LIARS {
             let nodes = Nodes { liar };
             let mut pipeline = pipeline(&[1, 2, 3]);
-            pipeline.can_speculate = prompt.scoring.is_none();
             let sequence = pipeline.start(OWN, prompt.clone(), Vec::new());
-            pipeline.set_draft_source(sequence, Source::Prompt);
+            if prompt.scoring.is_none() {
+                pipeline.set_draft_source(sequence, Source::Prompt);
+            }
             nodes.generate(&mut pipeline, 1000);
             let stage = liar.filter(|liar| *liar < 4);
             assert_eq!(nodes.blamed(&pipeline).await, stage.as_slice());
@@ -147,7 +148,6 @@ async fn a_text_from_the_prefix_cache_has_the_record_of_its_prefix() {
     for liar in [None, Some(1)] {
         let nodes = Nodes { liar };
         let mut pipeline = pipeline(&[1, 2]);
-        pipeline.can_fork = true;
         let mut prompt = Prompt::new(vec![3; 40], 2, None);
         prompt.cache_scope = Some(Id([1; 32]));
         pipeline.start(OWN, prompt.clone(), Vec::new());

@@ -381,7 +381,7 @@ async fn serve(
             checker
         }
     });
-    let referee = super::referee::build_engine(out, models, &state_folder);
+    let referee = super::referee::build_engine(out, models);
     crate::cli::common::transport::raise_open_file_limit();
     #[cfg(feature = "serve")]
     let relay =

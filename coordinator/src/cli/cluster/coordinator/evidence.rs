@@ -6,11 +6,9 @@ use crate::cli::args::EvidenceArgs;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
-use crate::cli::earlier_formats;
 use obelysk_coordinator::SuiteChecker;
 use obelysk_coordinator::evidence::{Case, Evidence, charge};
 use obelysk_node::engine::{Checker as _, Verdict};
-use obelysk_node::job_bytes::JobSpec;
 use std::path::Path;
 
 /// Runs `coordinator evidence`.
@@ -73,19 +71,17 @@ fn recheck(out: &Out, home: &Home, folder: &Path, model: &str) -> Result<(), Fai
         ));
     }
     let registered = home.open(model)?.registered;
-    let input = JobSpec::decode(&case.exhibits.spec).map(|spec| spec.input());
-    let segments =
-        obelysk_node::job_bytes::items_per_kind(&registered, input.unwrap_or_default().tokens());
-    let unit = earlier_formats::model::item_name(&registered).unwrap_or("group");
+    let groups = registered.groups().count();
     let checker = SuiteChecker::new([registered]);
-    if checker.knows(&case.exhibits.spec).is_err() {
+    if checker.job(&case.exhibits.spec).is_err() {
         return Err(Failure::input(format!(
             "the case does not belong to {model}: give the model that its job was for"
         )));
     }
-    if case.charge.segment as usize >= segments {
+    if case.charge.segment as usize >= groups {
         return Err(Failure::input(format!(
-            "{model} has {segments} {unit}s; the case's description does not match its job"
+            "{model} has no group {}; the case's description does not match its job",
+            case.charge.segment
         )));
     }
     let verdict = case.judge(&checker).ok_or_else(|| {
@@ -103,7 +99,7 @@ fn recheck(out: &Out, home: &Home, folder: &Path, model: &str) -> Result<(), Fai
     };
     out.json(&serde_json::json!({ "holds": is_confirmed, "verdict": text, "charge": case.charge }));
     out.row(format_args!(
-        "{} of {unit} {} by {}: {text}",
+        "{} of group {} by {}: {text}",
         case.charge.kind, case.charge.segment, case.charge.name
     ));
     if is_confirmed {

@@ -8,7 +8,6 @@ use obelysk_model::weights::segment_shapes;
 use obelysk_node::engine::Engine;
 use obelysk_node::machine::MemoryBudget;
 use obelysk_node::{CacheLimits, ModelFolder, SuiteEngine};
-use std::path::Path;
 use std::sync::Arc;
 
 /// Maximum weight size of a work item that the coordinator will rerun. Proving it takes about three
@@ -19,8 +18,8 @@ const MAX_ITEM_WEIGHT_BYTES: usize = 256 << 20;
 const BUDGET_BYTES: u64 = 1 << 30;
 
 /// Builds the referee for the models that have local weights and are small enough, or returns
-/// `None` if there are none. Its caches spill to `folder`.
-pub fn build_engine(out: &Out, models: Vec<ModelFolder>, folder: &Path) -> Option<Arc<dyn Engine>> {
+/// `None` if there are none.
+pub fn build_engine(out: &Out, models: Vec<ModelFolder>) -> Option<Arc<dyn Engine>> {
     let with_weights = models
         .into_iter()
         .filter(|model| model.path.join("descriptor.bin").is_file());
@@ -31,8 +30,7 @@ pub fn build_engine(out: &Out, models: Vec<ModelFolder>, folder: &Path) -> Optio
             name_of(model)
         ));
     }
-    let limits = CacheLimits::from_budget(MemoryBudget::new(BUDGET_BYTES))
-        .with_spill_folder(folder.to_owned());
+    let limits = CacheLimits::from_budget(MemoryBudget::new(BUDGET_BYTES));
     (!small_models.is_empty())
         .then(|| SuiteEngine::with_limits(None, false, small_models, limits).into_shared())
 }
@@ -41,9 +39,14 @@ pub fn build_engine(out: &Out, models: Vec<ModelFolder>, folder: &Path) -> Optio
 fn is_small(model: &ModelFolder) -> bool {
     let registered = &model.registered;
     let descriptor = &registered.descriptor;
-    registered.item_segments().into_iter().all(|segments| {
-        let shapes = segments.flat_map(|segment| segment_shapes(descriptor, segment));
-        let weights: usize = shapes.map(|(_, inputs, outputs)| inputs * outputs).sum();
-        weights * descriptor.weight_digits() <= MAX_ITEM_WEIGHT_BYTES
-    })
+    registered
+        .groups()
+        .ranges()
+        .iter()
+        .cloned()
+        .all(|segments| {
+            let shapes = segments.flat_map(|segment| segment_shapes(descriptor, segment));
+            let weights: usize = shapes.map(|(_, inputs, outputs)| inputs * outputs).sum();
+            weights * descriptor.weight_digits() <= MAX_ITEM_WEIGHT_BYTES
+        })
 }

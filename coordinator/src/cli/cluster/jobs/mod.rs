@@ -9,17 +9,14 @@ use super::access::AccessArgs;
 use super::admin_client::AdminClient;
 use super::args::AdminArgs;
 use super::local_cluster::runtime;
-use super::monitor::job::{self, find_job};
+use super::monitor::job;
 use super::monitor::observe::is_finished;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use args::JobCommand;
 use listing::ListedJob;
-use obelysk_node::service::ServiceError;
-use obelysk_protocol::wire::{JobCancel, JobEntry, Message};
-use obelysk_sdk::Error;
-use obelysk_sdk::error::ClusterError;
+use obelysk_protocol::wire::JobEntry;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -58,13 +55,7 @@ pub fn run(out: &Out, home: &Home, command: JobCommand) -> Result<(), Failure> {
 
 /// Returns the jobs, with unfinished ones first and the newest first within each group.
 fn list(out: &Out, home: &Home, access: &AccessArgs) -> Result<Vec<ListedJob>, Failure> {
-    let mut statuses = match access.cluster(out, home)?.jobs() {
-        Ok(statuses) => statuses,
-        Err(error) => {
-            let entries = admin_list(home, admin_of_earlier_release(home, access, error)?)?;
-            return Ok(entries.into_iter().map(ListedJob::from).collect());
-        }
-    };
+    let mut statuses = access.cluster(out, home)?.jobs()?;
     statuses.reverse();
     statuses.sort_by_key(|status| status.state.has_ended());
     let retained: BTreeSet<_> = statuses.iter().map(|status| status.id.0).collect();
@@ -80,7 +71,7 @@ fn list(out: &Out, home: &Home, access: &AccessArgs) -> Result<Vec<ListedJob>, F
     Ok(jobs)
 }
 
-/// Lists the jobs with the admin query that every release answers.
+/// Lists the jobs that the ledger has, with their time left.
 fn admin_list(home: &Home, admin: &AdminArgs) -> Result<Vec<JobEntry>, Failure> {
     runtime()?.block_on(async {
         let client = AdminClient::open(home, admin).await?;
@@ -91,40 +82,11 @@ fn admin_list(home: &Home, admin: &AdminArgs) -> Result<Vec<JobEntry>, Failure> 
 }
 
 fn cancel(out: &Out, home: &Home, id: &str, access: &AccessArgs) -> Result<(), Failure> {
-    let error = match access.cluster(out, home)?.cancel(id) {
-        Ok(status) => {
-            let done = format!("job {} is cancelled", status.id);
-            let mut value = ListedJob::from(status).json();
-            value["done"] = done.as_str().into();
-            out.json(&value);
-            out.line(done);
-            return Ok(());
-        }
-        Err(error) => error,
-    };
-    let admin = admin_of_earlier_release(home, access, error)?;
-    runtime()?.block_on(async {
-        let client = AdminClient::open(home, admin).await?;
-        let job = find_job(&client, id).await?.job;
-        client
-            .execute(out, Message::JobCancel(JobCancel { job }))
-            .await?;
-        client.close();
-        Ok(())
-    })
-}
-
-/// Returns the admin options if `error` only says that the coordinator has no jobs service. Such a
-/// coordinator still lists and cancels jobs for an administrator.
-fn admin_of_earlier_release<'a>(
-    home: &Home,
-    access: &'a AccessArgs,
-    error: Error,
-) -> Result<&'a AdminArgs, Failure> {
-    let is_earlier = matches!(
-        error,
-        Error::Cluster(ClusterError::Service(ServiceError::Unsupported(_)))
-    );
-    let admin = access.as_admin(home).filter(|_| is_earlier);
-    admin.ok_or_else(|| error.into())
+    let status = access.cluster(out, home)?.cancel(id)?;
+    let done = format!("job {} is cancelled", status.id);
+    let mut value = ListedJob::from(status).json();
+    value["done"] = done.as_str().into();
+    out.json(&value);
+    out.line(done);
+    Ok(())
 }

@@ -23,7 +23,7 @@ const CLOCK_WARNING_S: u64 = MAX_SKEW_S / 5;
 /// Time after which a command does without the overview, as when the leader has just been lost.
 const OVERVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Fetches the overview once. A leader of release 0.2.0 or earlier has none.
+/// Fetches the overview once.
 pub async fn fetch_overview(admin: &AdminClient, request: &Request) -> Option<Overview> {
     let mut watch = ServiceWatch::new(SERVICE);
     let overview = tokio::time::timeout(OVERVIEW_TIMEOUT, watch.request(admin, request)).await;
@@ -56,9 +56,7 @@ impl Health {
                 problems.extend(credential_problems(overview, status.unix_s));
             }
             None => problems.push(
-                "the leader did not report on coordinators, disks and unfit nodes; upgrade it if it \
-                 runs an earlier release"
-                    .to_owned(),
+                "the leader did not report on coordinators, disks and unfit nodes".to_owned(),
             ),
         }
         problems.extend(job_problems(status, jobs));
@@ -257,8 +255,6 @@ fn clock_problems(overview: &Overview, now_unix_s: u64) -> impl Iterator<Item = 
 }
 
 fn coordinator_problems(overview: &Overview) -> Vec<String> {
-    let formats = overview.coordinators.iter().map(|member| member.log_format);
-    let newest_format = formats.max().flatten();
     let mut problems = Vec::new();
     for member in &overview.coordinators {
         let mut add = |text: &str| problems.push(format!("coordinator {} {text}", member.address));
@@ -270,8 +266,6 @@ fn coordinator_problems(overview: &Overview) -> Vec<String> {
             add("is away; restart or replace it");
         } else if member.is_unreachable {
             add("is closed to the other coordinators, and probably to nodes; check its firewall");
-        } else if member.log_format.is_some() && member.log_format < newest_format {
-            add("runs an earlier release, so owners and usage are not replicated; upgrade it");
         }
         if let Some(cause) = overview.store_failure.as_ref().filter(|_| member.leads) {
             add(&format!("cannot store blobs: {cause}"));
@@ -363,7 +357,7 @@ pub(super) mod tests {
 
     /// Returns the overview of three coordinators, of which the last has these properties.
     pub fn overview(margin: i64, mut third: Value) -> Option<Overview> {
-        let healthy = json!({ "votes": true, "live": true, "log_format": 2, "address": "c3" });
+        let healthy = json!({ "votes": true, "live": true,  "address": "c3" });
         for (key, value) in healthy.as_object()? {
             third.as_object_mut()?.entry(key).or_insert(value.clone());
         }
@@ -381,7 +375,6 @@ pub(super) mod tests {
             (-1, json!({}), "no majority"),
             (1, json!({ "live": false }), "c3 is away"),
             (1, json!({ "is_foreign": true }), "another cluster"),
-            (1, json!({ "log_format": 1 }), "earlier release"),
             (1, json!({ "storage": { "is_full": true } }), "full disk"),
             (1, json!({ "storage": { "disk": disk } }), "has only 99 B"),
         ] {

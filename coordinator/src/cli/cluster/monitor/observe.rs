@@ -105,15 +105,15 @@ pub enum JobUnit {
 }
 
 impl JobUnit {
-    /// Returns the unit that the leader's overview reports. A leader of release 0.2.0 sends none,
-    /// and the overview does not know a withdrawn model. Such a job has layer groups if its open
+    /// Returns the unit that the leader's overview reports. The overview
+    /// does not know a withdrawn model. Such a job has layer groups if its open
     /// results took no node's time.
     pub fn of(job: &JobEntry, overview: Option<&Overview>) -> Self {
         let is_reported =
             overview.is_some_and(|overview| overview.jobs_with_groups.contains(&Id(job.job)));
         let [_, _, _, opens] = job.accepted;
         let [_, _, prove_us, open_us] = job.core_us;
-        if is_reported || (opens > 0 && prove_us > 0 && open_us == 0) {
+        if is_reported || job.segments == 1 || (opens > 0 && prove_us > 0 && open_us == 0) {
             Self::LayerGroup
         } else {
             Self::Segment
@@ -123,6 +123,7 @@ impl JobUnit {
     /// Formats the size of a job, such as `4 layer groups`.
     pub fn count(self, job: &JobEntry) -> String {
         match self {
+            Self::LayerGroup if job.segments == 1 => "1 group".to_owned(),
             Self::LayerGroup => format!("{} layer groups", job.segments),
             Self::Segment => format!("{} segments", job.segments),
         }

@@ -1,7 +1,7 @@
 //! Polls a service of the leader that answers each request with one frame.
 
 use crate::cli::cluster::admin_client::AdminClient;
-use obelysk_node::service::{self, LeaderStream, ServiceError};
+use obelysk_node::service::{self, LeaderStream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -12,8 +12,6 @@ const MAX_PAYLOAD_BYTES: u64 = 256 << 20;
 pub struct ServiceWatch {
     service: &'static str,
     stream: Option<LeaderStream>,
-    /// Whether the coordinator runs an older release that lacks the service.
-    is_unsupported: bool,
 }
 
 impl ServiceWatch {
@@ -21,7 +19,6 @@ impl ServiceWatch {
         Self {
             service,
             stream: None,
-            is_unsupported: false,
         }
     }
 
@@ -48,10 +45,8 @@ impl ServiceWatch {
     ) -> Option<(T, Vec<u8>)> {
         let stream = match self.stream.take() {
             Some(stream) => Ok(stream),
-            None if self.is_unsupported => return None,
             None => admin.dialer().ok()?.open(self.service).await,
         };
-        self.is_unsupported = matches!(stream, Err(ServiceError::Unsupported(_)));
         let mut stream = stream.ok()?;
         service::send(&mut stream.send, request, &[]).await.ok()?;
         let response = service::receive(&mut stream.recv, MAX_PAYLOAD_BYTES).await;

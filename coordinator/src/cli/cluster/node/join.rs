@@ -242,17 +242,12 @@ impl Process<'_> {
         let mut stages =
             StageHost::for_process(self.models, resources).with_max_stage_bytes(self.stage_bytes);
         let mut engines = Vec::new();
-        for (config, store) in configs.iter().zip(&stores) {
+        for config in &configs {
             let mut limits = CacheLimits::from_budget(resources.node_budget())
                 .with_resident(stages.resident_bytes())
                 .with_cached_codewords(self.config.fetch_models_bytes);
             if let Some(bytes) = config.weight_bytes {
                 limits = limits.with_weight_bytes(usize::try_from(bytes).unwrap_or(usize::MAX));
-            }
-            // Spill next to the node's state, because the system's temporary folder is often backed
-            // by memory.
-            if let Some(folder) = store.sibling_path("") {
-                limits = limits.with_spill_folder(folder);
             }
             let models = self.models.to_vec();
             let engine =

@@ -10,6 +10,7 @@ pub mod table;
 
 use console::{Style, style};
 use indicatif::{ProgressBar, ProgressStyle};
+pub use obelysk_runtime::host::format_bytes as format_size;
 use serde::Serialize;
 use serde_json::Value;
 use std::io::{IsTerminal as _, Write as _};
@@ -320,9 +321,4 @@ pub fn hex(digest: &[u8]) -> String {
 /// Formats a count with its noun, as in "1 job" and "2 jobs".
 pub fn plural(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
-}
-
-/// Formats a byte count in binary units, such as MiB.
-pub fn format_size(bytes: u64) -> String {
-    indicatif::BinaryBytes(bytes).to_string()
 }

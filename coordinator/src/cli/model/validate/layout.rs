@@ -1,8 +1,8 @@
 //! Estimates the memory and disk space that depend on a registration's trees, groups and rows.
 
 use crate::cli::common::exit::Failure;
-use crate::cli::earlier_formats;
 use crate::cli::model::register::{LayoutRequest, Recipe, RegisterOptions};
+use crate::cli::stored;
 use obelysk_model::import::{ModelConfig, import_model};
 use obelysk_model::preset::Preset;
 use obelysk_model::validate::internal::{ProofSize, preset_config_for};
@@ -13,9 +13,9 @@ use obelysk_node::prover_engine::largest_item_for_size;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_runtime::earlier_formats::trees::trees_name;
 use obelysk_runtime::register::Attention;
 use obelysk_runtime::register::contract::with_all_layers;
+use obelysk_runtime::ungrouped::trees::trees_name;
 use obelysk_shard::prover::group_tree::GroupTree;
 use serde::Serialize;
 use std::path::Path;
@@ -103,7 +103,7 @@ pub fn apply(
     costs: &mut Costs,
 ) -> Result<LayoutSummary, Failure> {
     let descriptor = &model.descriptor;
-    let files = earlier_formats::model::tree_files(model).unwrap_or_else(|| TreeFiles::of(model));
+    let files = stored::model::tree_files(model).unwrap_or_else(|| TreeFiles::of(model));
     let mut node_bytes = PROCESS_BYTES.saturating_add(largest_item_for_size(model, size) as u64);
     if let Some(tree_bytes) = files.bytes {
         let log_n = model.opening().log_n();

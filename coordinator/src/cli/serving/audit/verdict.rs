@@ -54,7 +54,7 @@ pub struct Verdict {
     reason: Option<String>,
     #[serde(default)]
     warnings: Vec<String>,
-    /// The code of each warning. A verdict that an earlier release stored has none.
+    /// The code of each warning. A stored verdict may have none.
     #[serde(default)]
     warning_codes: Vec<String>,
     /// Smallest fraction of false answers that this sample detects with 99 % probability. `None` if

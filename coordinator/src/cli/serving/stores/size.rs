@@ -1,7 +1,7 @@
 //! Estimates the size of an audit report before its proofs exist, so that a store that cannot take
 //! it is found before the time for proving is spent.
 
-use crate::cli::earlier_formats;
+use crate::cli::stored;
 use obelysk_node::ModelFolder;
 use obelysk_runtime::register::limits::proof_bytes;
 
@@ -30,6 +30,6 @@ impl ReportSize {
 pub fn estimate_proof_bytes(model: &ModelFolder) -> u64 {
     let registered = &model.registered;
     // A model without any proof is refused later, with the reason.
-    earlier_formats::model::separate_proof_bytes(registered)
+    stored::model::separate_proof_bytes(registered)
         .unwrap_or_else(|| proof_bytes(registered, 1).unwrap_or(0))
 }

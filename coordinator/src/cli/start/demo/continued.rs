@@ -8,26 +8,23 @@ use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size, hex, plural};
 use crate::cli::common::shell::quote;
 use crate::cli::proving::{proof_report, verify};
-use obelysk_runtime::models::pocket::POCKET;
+use obelysk_runtime::models::pocket::{POCKET, POCKET_INT16};
 use obelysk_sdk::{
-    DeviceChoice, Inference, Message, Model, Prompt, ProveOptions, Prover, RegisterOptions,
-    Request, Weights,
+    DeviceChoice, Inference, Message, Model, Prompt, ProveOptions, Prover, RegisterOptions, Request,
 };
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
-/// The name of the built-in model in the default format. `pocket` itself is an int8 decoder, which
-/// cannot continue a proof, and keeps its id.
-const POCKET_INT16: &str = "pocket-int16";
 /// The second message to a model with a chat template.
 const FOLLOW_UP: &str = "Tell me more.";
 
-/// Opens the built-in model in the default format, registering it first if necessary.
+/// Opens the built-in model under its second name, registering it first if necessary. A stored
+/// `pocket` may be an int8 decoder, which cannot continue a proof.
 pub(super) fn open_pocket(out: &Out, home: &Home) -> Result<Model, Failure> {
     if home.names().iter().any(|name| name == POCKET_INT16) {
         return home.open_registered(out, POCKET_INT16);
     }
-    let options = RegisterOptions::default().weights(Weights::Int16);
+    let options = RegisterOptions::default();
     Ok(home.sdk(out).register(POCKET, POCKET_INT16, &options)?)
 }
 

@@ -8,7 +8,6 @@ use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, name_of};
 use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::common::shell::quote;
-use crate::cli::earlier_formats;
 use crate::cli::model::register;
 use crate::cli::proving::texts::sequence_lengths;
 use crate::cli::proving::{proof_report, prove, verify};
@@ -35,7 +34,7 @@ pub const DEFAULT_SENTENCE: &str = "A proof is worth more than a promise.";
 const NEEDS_DECODER: &str = "--continued needs an LLM, and this model generates no text";
 /// Default number of node processes.
 const DEFAULT_NODES: u32 = 3;
-/// Earlier releases downloaded MiniLM from these. They are never fetched, but a model that was
+/// A cache may hold MiniLM from these sources. They are never fetched, but a model that was
 /// registered from one is compared with its cached copy.
 const EARLIER_MINILM_SOURCES: [&str; 2] = [
     "hf:sentence-transformers/all-MiniLM-L6-v2",
@@ -44,7 +43,6 @@ const EARLIER_MINILM_SOURCES: [&str; 2] = [
 
 /// Runs the demo.
 pub fn run(out: &Out, home: &Home, args: &DemoArgs) -> Result<(), Failure> {
-    earlier_formats::check_demo_nodes(args)?;
     let model = match (args.model.as_str(), &args.source) {
         (POCKET, Some(_)) => {
             return Err(Failure::input(
@@ -155,7 +153,7 @@ struct Outcome {
     verify_seconds: f64,
 }
 
-/// Proves on child processes (in mode 0, in this process), and verifies the proof file.
+/// Proves on child processes, and verifies the proof file.
 fn prove_and_verify(
     out: &Out,
     home: &Home,
@@ -164,10 +162,8 @@ fn prove_and_verify(
     args: &DemoArgs,
 ) -> Result<Outcome, Failure> {
     let options = prove::options(args.mode)?;
-    let mut prover = home.sdk(out).prover(DeviceChoice::Cpu)?;
-    if !earlier_formats::keeps_demo_in_process(out, prover.check(model, &options, false)?) {
-        prover = prover.nodes(args.nodes.unwrap_or(DEFAULT_NODES));
-    }
+    let prover = home.sdk(out).prover(DeviceChoice::Cpu)?;
+    let mut prover = prover.nodes(args.nodes.unwrap_or(DEFAULT_NODES));
     let proof = prover.prove(model, inference, &options)?;
     let verifying = verify::options(home, model.folder());
     save_and_verify(model, proof, &args.out, &verifying)

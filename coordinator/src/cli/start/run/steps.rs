@@ -456,20 +456,9 @@ impl<'a> Run<'a> {
         )?;
         self.check_memory(&report)?;
         let mut line = to_args(&[&"model", &"register", &source, &"--name", &name]);
-        let is_pocket = self.model.origin == Origin::Pocket;
-        let for_contract = self.model.for_contract;
-        line.extend(
-            is_pocket
-                .then(|| to_args(&[&"--weights", &"int8"]))
-                .into_iter()
-                .flatten(),
-        );
-        line.extend(
-            for_contract
-                .then(|| to_args(&[&"--suite", &"poseidon252"]))
-                .into_iter()
-                .flatten(),
-        );
+        if self.model.for_contract {
+            line.extend(to_args(&[&"--suite", &"poseidon252"]));
+        }
         line.extend(replace.then(|| "--replace".into()));
         line.extend(self.device_args()?);
         self.run_subcommand(Step::Validate, &line).map(drop)

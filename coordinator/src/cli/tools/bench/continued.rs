@@ -2,11 +2,11 @@
 //! values, so that a step after a long history can be timed without proving that history.
 
 use super::{
-    HISTOGRAM_PHASE, Model, PHASES, PhaseRow, bench_input, on_threads, phase_rows, print_phases,
-    spans, work_by_phase,
+    HISTOGRAM_PHASE, PHASES, PhaseRow, on_threads, phase_rows, print_phases, work_by_phase,
 };
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::output::{Out, format_size, plural};
+use obelysk_coordinator::bench::{Model, bench_input, spans};
 use obelysk_model::validate::internal::Step;
 use obelysk_node::{ModelFolder, local_prover, usage};
 use obelysk_protocol::circuit::lists::SequenceLists;

@@ -2,7 +2,6 @@
 //! at several batch sizes. Nothing is proved.
 
 use super::args::GenerateBenchArgs;
-use super::generate_peer::{self, Rates};
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
@@ -99,15 +98,7 @@ pub fn run(out: &Out, home: &Home, args: &GenerateBenchArgs) -> Result<(), Failu
             format_args!("{}, read {read_count:.2} times", format_size(stored_bytes)),
         )
     });
-    let peer = generate_peer::compare(out, args, || {
-        let row = measure(&model, offload.clone(), args, 1)?;
-        Ok(Rates {
-            prompt_tokens_per_second: row.prompt_tokens_per_second,
-            tokens_per_second: row.tokens_per_second,
-        })
-    })?;
     out.json(&serde_json::json!({
-        "peer": peer,
         "weight_reads": weight_reads,
         "prompt_tokens": args.prompt_tokens, "tokens": args.tokens, "load_seconds": load_seconds, "load_core_seconds": load_core_seconds,
         "rows": rows,

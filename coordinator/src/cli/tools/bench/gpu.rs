@@ -3,12 +3,13 @@
 //! CPU, whose proof must be byte-identical.
 
 use super::args::BenchArgs;
-use super::spans::{Spans, record};
-use super::{Model, PHASES, PHASES_WITHOUT_CEILING, input_variant};
+use super::{PHASES, PHASES_WITHOUT_CEILING};
 use crate::cli::common::device;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
+use obelysk_coordinator::bench::spans::{Spans, record};
+use obelysk_coordinator::bench::{Model, input_variant};
 use obelysk_cuda::ceilings::{Ceilings, Work, recomputed_symbols, work};
 use obelysk_cuda::metered::{Metered, Times};
 use obelysk_cuda::{BenchmarkSize, CudaBackend, Device, attempt};
@@ -29,9 +30,6 @@ use std::time::Instant;
 const RUNS: u32 = 3;
 /// Number of kernels printed, slowest first. `--json` lists all of them.
 const MAX_PRINTED_KERNELS: usize = 12;
-/// Weight tiles (cached blocks of weight matrices) get `1 / TILE_BUDGET_DIVISOR` of a GPU's memory,
-/// as on a node.
-pub(super) const TILE_BUDGET_DIVISOR: usize = 4;
 
 /// Timings of one proving phase at one token count.
 #[derive(Debug, Serialize)]
@@ -372,11 +370,11 @@ fn print_row(out: &Out, row: &Row) {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use obelysk_cuda::host::Host;
     use obelysk_model::toy::{self, Int16Toy};
     use obelysk_node::{NodeBackend, NodeSuite};
     use obelysk_protocol::verifier::registered::SecurityParams;
     use obelysk_shard::registration::register;
+    use obelysk_test_gpu::host::Host;
     use std::path::Path;
 
     /// Few queries and little grinding, which takes seconds on an emulated GPU.
@@ -385,6 +383,7 @@ pub(super) mod tests {
         g_seed: 3,
         g_fold: 2,
         g_query: 4,
+        ..SecurityParams::standard(1)
     };
 
     /// Returns an emulated GPU. Without NVRTC, it prints a skip notice and returns `None`, or

@@ -6,24 +6,20 @@
 //! many times a proof reads the weights, and how that read rate compares with plain memory
 //! bandwidth.
 
-use super::args::{HybridLayer, LayerArgs};
+use super::args::LayerArgs;
 use super::continued::{self, ContinuedRow};
 use super::layout;
-use super::{Model, Row, bytes_per_weight, measure, measure_peak_rates, on_threads, print_row};
-use crate::cli::args::Weights;
+use super::{Row, bytes_per_weight, measure, measure_peak_rates, on_threads, print_row};
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
-use obelysk_model::random_model::{Mixer, RandomModel, Shape};
+use obelysk_coordinator::bench::{Model, RandomLayers};
+use obelysk_model::random_model::Shape;
 use obelysk_model::{StoredModel, WeightSource as _, store};
 use obelysk_node::usage;
-use obelysk_protocol::circuit::descriptor::SectionError;
-use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
-use obelysk_protocol::verifier::groups::ProofLayout;
-use obelysk_runtime::earlier_formats::trees::trees_name;
 use obelysk_runtime::inference::products;
 use obelysk_runtime::proving::caches;
-use obelysk_sdk::Attention;
+use obelysk_runtime::ungrouped::trees::trees_name;
 use obelysk_shard::ceilings;
 use obelysk_shard::peak::Operations;
 use serde::Serialize;
@@ -31,8 +27,6 @@ use std::time::Instant;
 
 /// Buffer size for measuring memory bandwidth. It exceeds the CPU caches.
 const STREAM_BYTES: usize = 1 << 29;
-/// Fixed seed for the weights, so that every run proves the same model.
-const SEED: u64 = 1;
 /// The spans that read the weights, as (span name, display label).
 const WEIGHT_READ_SPANS: [(&str, &str); 5] = [
     ("forward", "forward"),
@@ -80,49 +74,13 @@ struct WeightRead {
 
 /// Runs `bench layer`.
 pub fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
-    let shape = layout::parse_shape(&args.shape, None)?;
-    if let Some(inherited) = args.inherited_tokens {
-        if matches!(args.weights, Weights::Int8) {
-            return Err(Failure::input(
-                "only the proofs of int16 weights can be continued: add --weights int16",
-            ));
-        }
-        if args.tokens.iter().any(|&tokens| tokens <= inherited) {
-            return Err(Failure::input(
-                "--tokens counts the inherited tokens too, so it must exceed --inherited-tokens",
-            ));
-        }
-    }
-    if args.hybrid.is_some() && matches!(args.weights, Weights::Int8) {
-        return Err(Failure::input(
-            "a hybrid has no int8 form: add --weights int16",
-        ));
-    }
-    let is_fine = attention(args) == Some(Attention::Fine);
-    let is_long = args.tokens.iter().any(|&tokens| tokens > MAX_LONG_TOKENS);
-    if is_long && !(is_fine && args.inherited_tokens.is_some()) {
-        return Err(Failure::input(format!(
-            "give token counts from 1 to {MAX_LONG_TOKENS}, or add --attention fine and \
-             --inherited-tokens"
-        )));
-    }
-    let is_on_gpu = args
-        .device
-        .as_ref()
-        .is_some_and(|device| device != super::shim::DEVICE_NAME);
-    if is_on_gpu || args.estimate.is_some() {
-        return super::estimate::run(out, home, args, &shape);
-    }
-    if args.device.is_some() {
-        if args.inherited_tokens.is_some() {
-            return Err(Failure::input(
-                "--device shim counts no continued proof: use --estimate, or a GPU",
-            ));
-        }
-        return super::shim::count_layers(out, home, args, &shape);
-    }
-    if let Some(peer) = &args.peer {
-        return super::peer::run(out, home, args, &shape, peer);
+    let LayerArgs {
+        layers: args,
+        device,
+    } = args;
+    let shape = args.checked_shape()?;
+    if let Some(device) = device {
+        return super::layer_on_gpu::run(out, home, args, &shape, device);
     }
     let peak = measure_peak_rates(out)?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -155,35 +113,10 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the requested attention, or the one that a hybrid gets by default.
-fn attention(args: &LayerArgs) -> Option<Attention> {
-    args.attention.or(args.hybrid.map(|_| Attention::Fine))
-}
-
-/// Builds the random model to benchmark, with a context that holds the longest text.
-pub(super) fn random_model(shape: &Shape, args: &LayerArgs) -> Result<RandomModel, SectionError> {
-    let longest = args.tokens.iter().max().map_or(0, |&tokens| tokens as u32);
-    let mut model = match args.weights {
-        Weights::Int8 => RandomModel::new(shape, SEED),
-        _ => RandomModel::int16(shape, SEED),
-    };
-    if let Some(kind) = args.hybrid {
-        let mixer = match kind {
-            HybridLayer::Delta => Mixer::Delta,
-            HybridLayer::Attention => Mixer::GatedAttention,
-        };
-        model = model.with_mixer(mixer, args.delta_heads)?;
-    }
-    if let Some(attention) = attention(args) {
-        model = model.with_fine_attention(attention == Attention::Fine)?;
-    }
-    Ok(model.with_context(longest + 1))
-}
-
 fn measure_model(
     out: &Out,
     home: &Home,
-    args: &LayerArgs,
+    args: &RandomLayers,
     shape: &Shape,
     peak: &Operations,
     stream_rate: f64,
@@ -197,10 +130,9 @@ fn measure_model(
         "generating {} layers of random weights",
         shape.layers
     ));
-    store::save(&random_model(shape, args).code(Code::Internal)?, dir.path())?;
+    store::save(&args.random_model(shape).code(Code::Internal)?, dir.path())?;
     spinner.finish_and_clear();
-    let options = args.layout().options().codewords(args.codewords.into());
-    let options = options.attention(attention(args));
+    let options = args.register_options();
     let start = Instant::now();
     let folder = layout::register(out, home, &options, dir.path())?;
     let register_seconds = start.elapsed().as_secs_f64();
@@ -258,9 +190,7 @@ fn measure_model(
 /// other steps read those of all layers that share a circuit.
 fn weight_reads(row: &Row, weight_bytes: usize, model: &Model) -> Vec<WeightRead> {
     let segments = model.model.segments();
-    let circuits = ProofLayout::for_tokens(&model.registered, row.tokens)
-        .spans()
-        .count();
+    let circuits = model.registered.layout(row.tokens).spans().count();
     let read_statistics = |(name, label): (&str, &'static str)| {
         let span_time = row.spans.time_of(name);
         let reads_per_pass = if name == "forward" {

@@ -1,16 +1,21 @@
-//! Measures the proof of one layer on a GPU, by the same phases as the cost model estimates.
+//! Measures the proof of one layer on a GPU, by the same phases as the cost model estimates, for
+//! `bench layer --device` and `bench machine`.
 
-use super::spans::{Spans, record};
+use crate::cli::common::device;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
+use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
+use obelysk_coordinator::bench::RandomLayers;
+use obelysk_coordinator::bench::spans::{Spans, record};
 use obelysk_cuda::estimate::{
     GroupEvent, SampleGroup, SampleSize, SampleText, TimeRange, prove_group_alone,
 };
-use obelysk_cuda::gpu::cpu_time_in_waits;
+use obelysk_cuda::gpu::{Gpu, cpu_time_in_waits};
 use obelysk_cuda::metered::{CallStats, Metered};
 use obelysk_cuda::{CudaBackend, Device, DeviceError, attempt};
 use obelysk_model::WeightSource as _;
-use obelysk_node::{NodeSuite, usage};
+use obelysk_model::random_model::Shape;
+use obelysk_node::{DeviceChoice, NodeSuite, usage};
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_shard::group::weight_cache_bytes;
 use obelysk_shard::job::{LoadedModel, forward_state};
@@ -25,7 +30,7 @@ use tempfile::TempDir;
 const NO_PHASE: &str = "other";
 
 /// Number of kernels printed, slowest first. `--json` lists all of them.
-pub const MAX_PRINTED_KERNELS: usize = 12;
+const MAX_PRINTED_KERNELS: usize = 12;
 
 /// The measured times of one phase, or of all.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
@@ -58,10 +63,6 @@ pub struct Measurement {
 }
 
 impl Measurement {
-    pub fn phase(&self, name: &str) -> PhaseTimes {
-        self.phases.get(name).copied().unwrap_or_default()
-    }
-
     fn phase_of_span(&mut self, span: &str) -> &mut PhaseTimes {
         let phase = span.split('.').next().filter(|phase| !phase.is_empty());
         self.phases
@@ -99,6 +100,21 @@ impl Measurement {
         };
         times.launches += stats.count as f64;
         times.seconds += stats.seconds;
+    }
+
+    fn print_phases(&self, out: &Out) {
+        out.line("  phase, ms       GPU      wall");
+        let phases = self
+            .phases
+            .iter()
+            .map(|(name, times)| (name.as_str(), times));
+        for (name, times) in phases.chain([("total", &self.total)]) {
+            out.line(format_args!(
+                "  {name:<10} {:>8.1} {:>9.1}",
+                times.gpu_seconds * 1e3,
+                times.wall_seconds * 1e3
+            ));
+        }
     }
 
     pub fn print(&self, out: &Out) {
@@ -141,22 +157,14 @@ impl Measurement {
     }
 }
 
-/// A model of one layer, or of one group of layers, that has been registered on a device.
+/// A model of one group of layers that has been registered on a device.
 pub struct LayerOnGpu<D: Device> {
-    pub(super) backend: CudaBackend<Metered<D>>,
-    pub(super) model: LoadedModel<NodeSuite, CudaBackend<Metered<D>>>,
+    backend: CudaBackend<Metered<D>>,
+    model: LoadedModel<NodeSuite, CudaBackend<Metered<D>>>,
     /// The number of layers that a proof covers.
-    pub(super) layers: usize,
-    /// Makes the text that is proved.
-    pub(super) text: fn(&Self, SampleSize) -> Result<SampleText, Failure>,
-    pub(super) prove_layers: ProveLayers<D>,
-    pub(super) _folder: TempDir,
+    layers: usize,
+    _folder: TempDir,
 }
-
-/// Proves an input, and calls back with `true` when work on the layers starts, and `false` when it
-/// stops.
-type ProveLayers<D> =
-    fn(&LayerOnGpu<D>, &SampleText, &(dyn Fn(bool) + Sync)) -> Result<(), Failure>;
 
 impl<D: Device> LayerOnGpu<D> {
     pub fn register_group(
@@ -186,10 +194,7 @@ impl<D: Device> LayerOnGpu<D> {
         Ok(Self {
             backend,
             model,
-            // The head is not proved, so any token will do.
-            text: |it, size| Ok(attempt(|| SampleText::new(&it.backend, &it.model, size))??),
             layers: sample.layers(),
-            prove_layers: Self::prove_group,
             _folder: folder,
         })
     }
@@ -210,7 +215,8 @@ impl<D: Device> LayerOnGpu<D> {
     /// Proves three times: to load the weights, to take the wall time, and to time each kernel,
     /// which slows the proof down.
     pub fn measure(&self, size: SampleSize) -> Result<Measurement, Failure> {
-        let text = &(self.text)(self, size)?;
+        // The head is not proved, so any token will do.
+        let text = &attempt(|| SampleText::new(&self.backend, &self.model, size))??;
         let device = self.backend.device();
         let mut measurement = Measurement::default();
         self.prove(text, |_| Ok(()))?;
@@ -246,7 +252,8 @@ impl<D: Device> LayerOnGpu<D> {
         outcome.map(|()| measurement.divided_by(self.layers))
     }
 
-    /// Proves the input, and calls `on_layer` as [`ProveLayers`] describes, until it fails.
+    /// Proves the input. Until it fails, `on_layer` is called with `true` when work on the layers
+    /// starts, and with `false` when it stops.
     fn prove(
         &self,
         text: &SampleText,
@@ -261,13 +268,63 @@ impl<D: Device> LayerOnGpu<D> {
                 *listener = Err(error);
             }
         };
-        (self.prove_layers)(self, text, &notify)?;
+        self.prove_group(text, &notify)?;
         listener
             .into_inner()
             .unwrap_or_else(PoisonError::into_inner)
             .map(|_| ())
             .map_err(Failure::from)
     }
+}
+
+/// Opens the one GPU that `--device` names.
+fn open_gpu(out: &Out, home: &Home, name: &str) -> Result<Gpu, Failure> {
+    let choice: DeviceChoice = name.parse().map_err(Failure::input)?;
+    let gpus = device::open(home, &choice)?;
+    device::print_gpus(out, &gpus);
+    match <[Gpu; 1]>::try_from(gpus) {
+        Ok([gpu]) => Ok(gpu),
+        Err(_) => Err(Failure::input(
+            "a layer is measured on one GPU: run with --device cuda:0, then with cuda:1",
+        )),
+    }
+}
+
+/// Runs `bench layer --device`.
+pub fn run(
+    out: &Out,
+    home: &Home,
+    args: &RandomLayers,
+    shape: &Shape,
+    device: &str,
+) -> Result<(), Failure> {
+    if args.layers != [1] || args.groups.is_some() {
+        return Err(Failure::input(
+            "a GPU is measured with one of the default groups: remove --layers and --groups",
+        ));
+    }
+    let gpu = open_gpu(out, home, device)?;
+    let sample = SampleGroup::new(shape, args.vocab, &|shape| args.random_model(shape))?;
+    std::fs::create_dir_all(home.root())?;
+    let folder = tempfile::Builder::new()
+        .prefix(".bench-")
+        .tempdir_in(home.root())?;
+    let layer = LayerOnGpu::register_group(gpu, &sample, folder)?;
+    let mut rows = Vec::new();
+    for &tokens in &args.tokens {
+        let measured = layer.measure(SampleSize {
+            tokens: tokens as u32,
+            inherited: args.inherited_tokens.map(|inherited| inherited as u32),
+        })?;
+        out.heading(&format!("One layer, {tokens} tokens"));
+        measured.print_phases(out);
+        measured.print(out);
+        rows.push(serde_json::json!({
+            "tokens": tokens, "inherited_tokens": args.inherited_tokens, "measured": measured,
+        }));
+    }
+    out.json(&serde_json::json!({ "shape": args.shape, "rows": rows }));
+    Ok(())
 }
 
 #[cfg(test)]
@@ -281,7 +338,7 @@ mod tests {
     fn phases_of_a_layer_are_measured_on_any_device() {
         let folder = tempfile::tempdir().unwrap();
         let Some(device) = emulated_gpu() else { return };
-        let shape = obelysk_model::random_model::Shape {
+        let shape = Shape {
             layers: 1,
             vocab: 16,
             .."32,2,1,16,32".parse().unwrap()
@@ -297,13 +354,16 @@ mod tests {
                 inherited: Some(2),
             })
             .unwrap();
-        for phase in crate::cli::tools::bench::PHASES.map(|phase| measured.phase(phase)) {
+        for phase in crate::cli::tools::bench::PHASES.map(|phase| measured.phases[phase]) {
             assert!(
                 phase.gpu_seconds > 0.0 && phase.wall_seconds > 0.0,
                 "{measured:?}"
             );
         }
         assert!(measured.kernels.iter().any(|it| it.kernel == "join_pages"));
-        assert!(measured.phase(NO_PHASE).wall_seconds >= 0.0, "{measured:?}");
+        assert!(
+            measured.phases[NO_PHASE].wall_seconds >= 0.0,
+            "{measured:?}"
+        );
     }
 }

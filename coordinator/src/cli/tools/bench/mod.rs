@@ -7,57 +7,45 @@
 //! reported separately.
 
 pub mod args;
-mod cluster;
 mod continued;
 mod coordinator_cost;
-mod earlier_formats;
-mod estimate;
 mod fit;
 mod fleet;
-mod gates;
 mod generate;
-mod generate_peer;
 mod gpu;
 mod layer;
 mod layer_on_gpu;
 mod layout;
 mod machine;
-mod peer;
 mod process;
 mod register;
 mod scale;
-mod scheduler;
 mod seeded_model;
-mod shim;
-mod spans;
-mod transfer;
 
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
 use args::{BenchArgs, BenchCommand};
 use fit::{evaluate_fit, fit_quadratic};
-use obelysk_model::infer::generate_batch;
+use obelysk_coordinator::bench::spans::{self, Spans};
+use obelysk_coordinator::bench::{Model, bench_input};
 use obelysk_model::infer::products::ProductCache;
 use obelysk_model::validate::internal::{Caches, OperationCounts};
 use obelysk_node::machine::MemoryBudget;
 use obelysk_node::{DeviceChoice, NodeBackend, NodeSuite, local_prover, usage};
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView as _};
 use obelysk_protocol::verifier::continued::StateOracle;
 use obelysk_protocol::verifier::continued::histogram::indexed_scores;
 use obelysk_protocol::verifier::groups::span_circuit;
-use obelysk_protocol::verifier::{Registration, VerifierCache, VerifyOptions, verify};
-use obelysk_runtime::earlier_formats::trees::trees_name;
+use obelysk_protocol::verifier::{VerifierCache, VerifyOptions, verify};
 use obelysk_runtime::inference::products;
 use obelysk_runtime::proving::caches;
 use obelysk_runtime::proving::prices::PRICES;
+use obelysk_runtime::ungrouped::trees::trees_name;
 use obelysk_shard::ceilings::{self, Ceilings};
-use obelysk_shard::job::LoadedModel;
 use obelysk_shard::peak::{self, Operations};
 use serde::Serialize;
-use spans::Spans;
 use std::time::Instant;
 
 /// Phases whose work has a ceiling, in order: encoding and hashing the activations, the LogUp
@@ -68,8 +56,6 @@ const HISTOGRAM_PHASE: &str = "histogram";
 /// Phases that are reported without a ceiling: the forward pass, building the witness columns, and
 /// grinding.
 const PHASES_WITHOUT_CEILING: [&str; 3] = ["forward", "witness", "grind"];
-
-type Model = LoadedModel<NodeSuite, NodeBackend>;
 
 /// Timings of one phase of one run.
 #[derive(Debug, Serialize)]
@@ -129,18 +115,11 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
     match &args.command {
         Some(BenchCommand::Layer(args)) => return layer::run(out, home, args),
         Some(BenchCommand::Register(args)) => return register::run(out, home, args),
-        Some(BenchCommand::Cluster(args)) => return cluster::run(out, home, args),
         Some(BenchCommand::Generate(args)) => return generate::run(out, home, args),
-        Some(BenchCommand::Scheduler(args)) => return scheduler::run(out, args),
         Some(BenchCommand::Fleet(args)) => return fleet::run(out, home, args),
         Some(BenchCommand::Machine(args)) => return machine::run(out, home, args),
-        Some(BenchCommand::Transfer(args)) => return transfer::run(out, args),
         Some(BenchCommand::Scale(args)) => return scale::run(out, home, args),
-        Some(BenchCommand::Gates(args)) => return gates::run(out, home, args),
         None => {}
-    }
-    if args.device.as_deref() == Some(shim::DEVICE_NAME) {
-        return shim::run(out, home, args);
     }
     let device: DeviceChoice = args
         .device
@@ -286,36 +265,10 @@ fn measure(
     })
 }
 
-/// Builds an input with ids spread over the vocabulary; their values do not affect the amount of
-/// work. A decoder's input gets one generated token.
-fn bench_input(model: &Model, tokens: usize) -> Result<PublicInput, Failure> {
-    input_variant(model, tokens, 0)
-}
-
-/// Builds input variant `number`. Variants of the same length need the same work but have no part
-/// in common.
-fn input_variant(model: &Model, tokens: usize, number: u32) -> Result<PublicInput, Failure> {
-    let descriptor = &model.registered.descriptor;
-    let mut ids: Vec<u32> = (0..tokens as u32)
-        .map(|i| (1000 + number * 101 + i * 37) % descriptor.vocab())
-        .collect();
-    if !descriptor.generates() {
-        return Ok(PublicInput::text(ids));
-    }
-    let completion = generate_batch(descriptor, &*model.model, &[&ids], 1, &[])?.concat();
-    let sequences = vec![Sequence::greedy(tokens as u32, completion.len() as u32)];
-    ids.extend(completion);
-    Ok(PublicInput {
-        ids,
-        sequences,
-        output: Vec::new(),
-    })
-}
-
 /// Sums the work of all segments of these statements by phase, in the order of [`PHASES`]. The last entry
 /// is that of [`HISTOGRAM_PHASE`].
 fn work_by_phase(model: &Model, statements: &[LazyStatement]) -> Result<[Operations; 6], Failure> {
-    let registration = Registration::from(&model.registered);
+    let registration = &model.registered;
     let descriptor = &model.registered.descriptor;
     let mut sums = [Operations::default(); 6];
     let row_log = usize::from(descriptor.row_log());

@@ -93,7 +93,7 @@ pub fn copy_registration(model: &ModelFolder, folder: &Path) -> Result<(), Failu
 /// Creates a join token with the coordinator that runs in `home`.
 pub fn create_token(home: &Path, uses: u32) -> Result<String, Failure> {
     let mut create = command(home, None)?;
-    create.args(["token", "create", "--uses", &uses.to_string()]);
+    create.args(["cluster", "token", "create", "--uses", &uses.to_string()]);
     Process::start("administrator", &mut create)?.read_text("token")
 }
 

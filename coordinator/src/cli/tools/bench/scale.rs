@@ -15,11 +15,12 @@ use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::proving::compress::check_writable;
 use anyhow::anyhow;
 use clap::Args;
+use obelysk_coordinator::bench::parse_shape;
 use obelysk_model::weights::segment_shapes;
 use obelysk_node::service::placement::{self, Share};
 use obelysk_node::{ModelFolder, usage};
 use obelysk_protocol::circuit::segment_count;
-use obelysk_runtime::earlier_formats::trees::trees_name;
+use obelysk_runtime::ungrouped::trees::trees_name;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -50,7 +51,7 @@ pub struct ScaleArgs {
     layers: Option<u32>,
     /// Use this registered 16-bit decoder instead of a shape. It is pushed to the coordinator, and
     /// the nodes download their layers.
-    #[arg(long, conflicts_with_all = ["trees", "groups", "cache"])]
+    #[arg(long, conflicts_with_all = ["groups", "cache"])]
     model: Option<String>,
     #[command(flatten)]
     layout: LayoutArgs,
@@ -72,9 +73,6 @@ pub struct ScaleArgs {
     /// Number of tokens to generate.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=4095))]
     max_tokens: u32,
-    /// Proof mode, as for `prove`.
-    #[arg(long, hide = true, value_parser = clap::value_parser!(u8).range(1..=2))]
-    mode: Option<u8>,
     /// Kill the second pipeline stage, or the only one, during generation, to test recovery.
     #[arg(long)]
     kill: bool,
@@ -200,7 +198,7 @@ fn seeded_model(
     args: &ScaleArgs,
     work_dir: &Path,
 ) -> Result<ModelFolder, Failure> {
-    let shape = layout::parse_shape(args.shape.as_deref().unwrap_or_default(), args.layers)?;
+    let shape = parse_shape(args.shape.as_deref().unwrap_or_default(), args.layers)?;
     let parent = args.cache.as_deref().unwrap_or(work_dir);
     let tokens = args.prompt_tokens + args.max_tokens;
     let options = args.layout.options();
@@ -231,15 +229,7 @@ fn add_prove_args<'a>(
         "--ignore-eos",
         "--allow-wraparound",
     ]);
-    command.args([
-        "--max-tokens",
-        &args.max_tokens.to_string(),
-        "--mode",
-        &args
-            .mode
-            .unwrap_or(model.registered.default_mode() as u8)
-            .to_string(),
-    ])
+    command.args(["--max-tokens", &args.max_tokens.to_string()])
 }
 
 /// Proves the same input in one process, and checks that the proof equals the cluster's.

@@ -6,6 +6,7 @@ use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, hex};
 use crate::cli::model::register::RegisterOptions;
+use obelysk_coordinator::bench::blank_registration;
 use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_node::ModelFolder;
 use std::path::Path;
@@ -40,7 +41,7 @@ impl SeededModel {
     ) -> Result<Self, Failure> {
         let model = Self::source(shape, tokens);
         // The seed is fixed, so the shape and the layout determine the whole registration.
-        let layout_id = layout::blank_registration(home, options, &model)?.id();
+        let layout_id = blank_registration(home, options, &model)?.id();
         let path = parent.join(format!("random-{}", hex(&layout_id[..8])));
         let cached = ModelFolder::open_any(&path).ok();
         let was_cached = cached.is_some();

@@ -162,7 +162,7 @@ fn a_file_of_padding_has_no_other_lists_than_choices() {
 #[test]
 fn the_steps_of_a_class_have_fixed_gates_which_classes_of_equal_rows_share() {
     let model = model();
-    let model = Registration::from(&model);
+    let model = &model;
     let [first, second] = [8, 127].map(|checked| Class::new(127, checked).blank().input());
     let sibling = Tree::of_lengths(&model, &first, DEFAULT_MODE).unwrap();
     let mut leaves = Vec::new();

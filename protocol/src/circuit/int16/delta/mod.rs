@@ -26,7 +26,7 @@ pub use tables::{
 use super::super::builder::Builder;
 use super::super::continued::Text;
 use super::super::descriptor::{
-    DeltaHead, DeltaRule, FeatureMatrix, Int16Model, LayerFeatures, LayerParams, MAX_TOKENS,
+    DeltaHead, DeltaRule, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, MAX_TOKENS,
     WrappedScale,
 };
 use super::super::expr::Expr;
@@ -98,7 +98,7 @@ pub fn check(model: &Int16Model, features: &LayerFeatures) -> Result<(), &'stati
 ///
 /// # Errors
 /// A description of the problem.
-pub fn check_text(layer: &LayerParams<'_>, text: Text<'_>) -> Result<(), &'static str> {
+pub fn check_text(layer: &Int16Layer, text: Text<'_>) -> Result<(), &'static str> {
     if layer.features.delta_rule.is_none() {
         return Ok(());
     }

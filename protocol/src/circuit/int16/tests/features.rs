@@ -36,7 +36,7 @@ fn model(layers: &[LayerFeatures]) -> Descriptor {
     model.stream_log = 26;
     model.layers = vec![model.layers[0].clone(); layers.len()];
     for (layer, features) in model.layers.iter_mut().zip(layers) {
-        layer.set_features(features);
+        layer.features = features.clone();
     }
     Descriptor::Language(model)
 }

@@ -132,7 +132,7 @@ impl<D: Device> CudaBackend<D> {
         let monitor = match input {
             WitnessInput::Int16LayerPass(input, layer_pass) => {
                 pass.retained = (self.retained_span.as_ref()).map(|span| span.steps(layer_pass));
-                let spec = input.model.layers[input.layer].unpack();
+                let spec = &input.model.layers[input.layer];
                 Some(RangeMonitor::new(input.model, input.layer, &spec))
             }
             _ => None,

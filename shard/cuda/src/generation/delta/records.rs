@@ -82,10 +82,10 @@ impl RecordLayout {
     pub fn new(model: &Int16Model, slice: Slice, segments: &Range<usize>) -> Self {
         let mut layout = Self::default();
         for layer in layers_of(model, segments) {
-            let Some(rule) = model.layers[layer].features().delta_rule else {
+            let Some(rule) = &model.layers[layer].features.delta_rule else {
                 continue;
             };
-            let size = DeltaSize::of(&rule, slice);
+            let size = DeltaSize::of(rule, slice);
             let records = LayerRecords {
                 state: layout.state_bytes..layout.state_bytes + size.state_bytes(),
                 row: layout.row_bytes..layout.row_bytes + size.row_bytes(),

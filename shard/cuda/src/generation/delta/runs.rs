@@ -8,7 +8,7 @@ use crate::generation::inputs::{PassShape, write};
 use crate::generation::layout::Offsets;
 use crate::generation::slice::Slice;
 use bytemuck::{Pod, Zeroable};
-use obelysk_protocol::circuit::descriptor::{DeltaRule, LayerParams};
+use obelysk_protocol::circuit::descriptor::{DeltaRule, Int16Layer};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -68,7 +68,7 @@ impl Scratch {
     pub fn new(
         offsets: &mut Offsets,
         slice: Slice,
-        layers: &[LayerParams<'_>],
+        layers: &[&Int16Layer],
         pass_rows: usize,
     ) -> Self {
         let rules = layers.iter().flat_map(|layer| &layer.features.delta_rule);

@@ -12,7 +12,7 @@ use crate::generation::resident::{Indices, Uploader};
 use crate::generation::weights::Planes;
 use bytemuck::{Pod, Zeroable};
 use obelysk_model::Matrix;
-use obelysk_protocol::circuit::descriptor::{DeltaRule, FeatureMatrix, Int16Model, LayerParams};
+use obelysk_protocol::circuit::descriptor::{DeltaRule, FeatureMatrix, Int16Layer, Int16Model};
 use obelysk_protocol::circuit::int16::delta::{GateTables, SiluTable, decays, rates};
 
 /// Rows of each function of a 16-bit number.
@@ -81,7 +81,7 @@ impl DeltaLayout {
     pub fn new(
         offsets: &mut Offsets,
         model: &Int16Model,
-        spec: &LayerParams<'_>,
+        spec: &Int16Layer,
         size: DeltaSize,
         o: BranchLayout,
     ) -> Self {

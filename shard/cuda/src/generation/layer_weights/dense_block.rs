@@ -6,7 +6,7 @@ use super::super::slice::Slice;
 use super::super::weights::Projection;
 use super::{BranchLayout, FeedForwardLayout, LayerWeights};
 use crate::DeviceError;
-use obelysk_protocol::circuit::descriptor::{DenseBlock, Int16Model, LayerParams};
+use obelysk_protocol::circuit::descriptor::{DenseBlock, Int16Layer, Int16Model};
 
 /// The arrays that a dense block adds to its layer.
 pub(in super::super) struct DenseBlockLayout {
@@ -22,7 +22,7 @@ impl DenseBlockLayout {
         offsets: &mut Offsets,
         model: &Int16Model,
         slice: Slice,
-        spec: &LayerParams<'_>,
+        spec: &Int16Layer,
         experts: &FeedForwardLayout,
     ) -> Option<Self> {
         let width = model.width as usize;

@@ -38,11 +38,11 @@ impl Launcher<'_> {
             own: dense_sums,
             earlier: Address::NULL,
         };
-        self.normalise_branch(layer, down, dense_spec.down, dense_norm, sums)?;
+        self.normalise_branch(layer, down, &dense_spec.down, dense_norm, sums)?;
 
         // The activations have overwritten the norm, which the experts read too.
         let x = addition.stream.before;
-        self.normalise_selected(spec.ffn_norm, x, Address::NULL, rows, norm)?;
+        self.normalise_selected(&spec.ffn_norm, x, Address::NULL, rows, norm)?;
         self.feed_forward(layer, experts, norm)?;
         self.gpu
             .all_reduce(self.branch_sums(), self.branch_sum_count())?;
@@ -50,7 +50,7 @@ impl Launcher<'_> {
             own: self.branch_sums(),
             earlier: dense_sums,
         };
-        self.normalise_branch(layer, &layout.experts_down, spec.down, experts_norm, sums)?;
+        self.normalise_branch(layer, &layout.experts_down, &spec.down, experts_norm, sums)?;
         self.add_summed_branch(layer, addition)
     }
 }

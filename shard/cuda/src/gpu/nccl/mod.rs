@@ -13,7 +13,6 @@ mod communicators;
 mod library;
 mod sums;
 
-#[doc(hidden)]
 pub use bootstrap::missing_settings;
 pub use bootstrap::{INTERFACE_VARIABLE, LOOPBACK_INTERFACE, is_interface_chosen};
 pub use communicators::Communicators;

@@ -6,7 +6,6 @@ use obelysk_cuda::Device;
 use obelysk_cuda::device::QUEUED_BYTES;
 use obelysk_cuda::generation::{GenerationGpu, Generator};
 use obelysk_cuda::gpu::compile;
-use obelysk_cuda::host::Host;
 use obelysk_model::infer::decoder::Source;
 use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_model::infer::{BatchGenerator, InferError};
@@ -15,6 +14,7 @@ use obelysk_model::source::Segment;
 use obelysk_model::weights::int16_segment_shapes;
 use obelysk_model::{Matrix, SegmentWeights, WeightSource, preset};
 use obelysk_protocol::circuit::descriptor::Int16Model;
+use obelysk_test_gpu::host::Host;
 use std::sync::Arc;
 
 const MAX_LAUNCHES_PER_LAYER: usize = 16;

@@ -7,7 +7,6 @@ use crate::devices;
 use crate::stand_in::real_or_stand_in;
 use obelysk_cuda::generation::{GenerationGpu, Generator, Parallelism};
 use obelysk_cuda::gpu::nccl;
-use obelysk_cuda::host::Host;
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::decoder::Source;
 use obelysk_model::infer::int16::accelerator::Offload;
@@ -19,6 +18,7 @@ use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::decoding::{Decoding, DecodingOption};
 use obelysk_protocol::circuit::lists::{MAX_FULL_TOP_K, SequenceLists, TokenMask};
 use obelysk_protocol::circuit::{Sampling, segment_count};
+use obelysk_test_gpu::host::Host;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 

@@ -9,16 +9,16 @@ use crate::devices::{self, cache_folder};
 use obelysk_cuda::device::LinkSpeed;
 use obelysk_cuda::estimate::{
     GenerationMode, GenerationRoute, GenerationStage, GpuSpec, Link, PassEstimate, TimeRange,
-    Tracer,
 };
 use obelysk_cuda::generation::{GenerationGpu, Generator, Parallelism};
-use obelysk_cuda::host::Host;
 use obelysk_model::infer::BatchGenerator;
 use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_model::toy;
 use obelysk_model::{WeightSource as _, preset};
 use obelysk_protocol::circuit::descriptor::{Experts, Int16Model};
+use obelysk_test_gpu::estimate::Tracer;
+use obelysk_test_gpu::host::Host;
 use std::sync::Arc;
 
 const NO_RELAY: Link = Link::new(0.0, f64::INFINITY);

@@ -8,13 +8,13 @@ use super::{
 use crate::devices;
 use obelysk_cuda::DeviceError;
 use obelysk_cuda::generation::{GenerationGpu, Generator};
-use obelysk_cuda::host::Host;
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::descriptor::{
     Experts, Latents, LayerFeatures, QkNorm, SigmoidRouting,
 };
+use obelysk_test_gpu::host::Host;
 use std::sync::Arc;
 
 /// The kernels that only layers with features launch.

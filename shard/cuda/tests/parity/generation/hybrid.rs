@@ -7,7 +7,6 @@ use super::{SAMPLING, assert_batch_matches, assert_pipeline_matches, llama, whol
 use crate::devices;
 use obelysk_cuda::DeviceError;
 use obelysk_cuda::generation::{GenerationGpu, Generator, Parallelism, Share};
-use obelysk_cuda::host::Host;
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::BatchGenerator;
 use obelysk_model::infer::int16::accelerator::Offload;
@@ -17,6 +16,7 @@ use obelysk_protocol::circuit::descriptor::{
     DeltaHead, DeltaRule, Descriptor, HeadOrder, LayerFeatures, WrappedScale,
 };
 use obelysk_protocol::circuit::segment_count;
+use obelysk_test_gpu::host::Host;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -58,7 +58,7 @@ pub fn wrapping() -> IntegerModel {
     let Descriptor::Language(descriptor) = &mut model.descriptor else {
         unreachable!("the toy is an int16 decoder");
     };
-    let mut features = descriptor.layers[0].features();
+    let mut features = descriptor.layers[0].features.clone();
     let rule = features.delta_rule.as_mut().unwrap();
     rule.convolutions = [4, 18, 4].map(|fraction| WrappedScale::new(1, fraction));
     rule.gates = WrappedScale::new(1, 4);
@@ -70,7 +70,7 @@ pub fn wrapping() -> IntegerModel {
         head.gain = DeltaHead::MAX_GAIN;
         head.offset = offset;
     }
-    descriptor.layers[0].set_features(&features);
+    descriptor.layers[0].features = features;
     model
 }
 

@@ -112,7 +112,7 @@ fn make_extreme(mut model: IntegerModel) -> IntegerModel {
         layer.gated = Some(1 + 14 * i);
         layer.q_bias.fill(i32::MAX);
         layer.down.bias.fill(i32::MIN);
-        layer.activation[..1 << 16].fill_with(|| rng.next_u64() as i32);
+        layer.activation = (0..1 << 16).map(|_| rng.next_u64() as i32).collect();
     }
     model
 }

@@ -2,9 +2,9 @@
 
 use obelysk_cuda::device::{Arg, DeviceInfo, LaunchShape};
 use obelysk_cuda::gpu::compile::compile;
-use obelysk_cuda::host::Host;
 use obelysk_cuda::{Device, DeviceError};
 use obelysk_ptx::{Launch, Memory, Module};
+use obelysk_test_gpu::host::Host;
 use std::sync::Mutex;
 
 /// Larger uploads are weights, whose values do not affect what a kernel loads.

@@ -1,8 +1,8 @@
 //! Wraps the emulated device, to make it older, failing or miscomputing.
 
 use obelysk_cuda::device::{Arg, Collective, DeviceInfo, LaunchShape};
-use obelysk_cuda::host::Host;
 use obelysk_cuda::{Device, DeviceError};
+use obelysk_test_gpu::host::Host;
 use std::sync::atomic::{AtomicIsize, Ordering};
 
 type Memory = <Host as Device>::Memory;

@@ -21,7 +21,6 @@ pub mod space;
 mod staging;
 mod wheel;
 
-#[doc(hidden)]
 pub use client::client_config;
 pub use error::FetchError;
 pub use files::{DIGESTS_FILE, FileDigest, Record, digest};

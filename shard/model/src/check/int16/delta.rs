@@ -10,7 +10,7 @@ use crate::tables::NORM_L2;
 use crate::weights::{LayerMatrices, Matrix, delta_gates_matrix, delta_taps_matrix};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{
-    DeltaRule, FeatureMatrix, Int16Model, LayerParams, NormSpec,
+    DeltaRule, FeatureMatrix, Int16Layer, Int16Model, NormSpec,
 };
 use obelysk_protocol::circuit::int16::READER_TOP;
 use obelysk_protocol::circuit::int16::delta::MAX_GATE_ACCUMULATOR;
@@ -23,7 +23,7 @@ pub(crate) const MAX_TAP_SUM: i64 = (1 << 14) - 1;
 /// exceeds `bound`.
 pub(super) fn gated_reach(
     at: &str,
-    layer: &LayerParams<'_>,
+    layer: &Int16Layer,
     matrices: &LayerMatrices<'_, Matrix>,
     bound: i64,
 ) -> Result<Vec<i64>, CheckError> {
@@ -103,7 +103,7 @@ fn check_taps(model: &Int16Model, at: &str, rule: &DeltaRule, matrix: &Matrix) -
 pub(super) fn check(
     model: &Int16Model,
     at: &str,
-    layer: &LayerParams<'_>,
+    layer: &Int16Layer,
     rule: &DeltaRule,
     matrices: &LayerMatrices<'_, Matrix>,
 ) -> CheckResult {
@@ -126,6 +126,6 @@ pub(super) fn check(
     (0..matrix.outputs).into_par_iter().try_for_each(|channel| {
         let bounds = output_sum_bounds(rule, &int16_row(matrix, channel), layer.o.low, &reach);
         let bias = layer.o.bias.get(channel).copied().unwrap_or(0);
-        check_limb_sums(model, &name, channel, layer.o, bias, bounds)
+        check_limb_sums(model, &name, channel, &layer.o, bias, bounds)
     })
 }

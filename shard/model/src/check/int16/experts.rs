@@ -9,7 +9,7 @@ use super::{
 use crate::weights::{LayerMatrices, Matrix};
 use crate::wide;
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, Int16Model, LayerParams};
+use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, Int16Layer, Int16Model};
 use obelysk_protocol::circuit::int16::READER_TOP;
 
 /// Largest error of the product of an activation and a weighted up projection. Weighting is exact
@@ -20,7 +20,7 @@ const MAX_PRODUCT_ERROR: i64 = (1 << 10) + 8;
 pub(super) fn check_experts(
     descriptor: &Int16Model,
     at: &str,
-    layer: &LayerParams<'_>,
+    layer: &Int16Layer,
     experts: Experts,
     matrices: &LayerMatrices<'_, Matrix>,
 ) -> CheckResult {
@@ -65,7 +65,7 @@ pub(super) fn check_experts(
     let check_output = |channel: usize| {
         let row = unpadded_row(&at, matrices.down(), channel, inner)?;
         let bounds = routed_limb_sum_bounds(experts, shift, &row, layer.down.low, &reach);
-        check_limb_sums(descriptor, &at, channel, layer.down, 0, bounds)
+        check_limb_sums(descriptor, &at, channel, &layer.down, 0, bounds)
     };
     (0..matrices.down().outputs)
         .into_par_iter()

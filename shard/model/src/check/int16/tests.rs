@@ -172,9 +172,7 @@ fn each_violation_in_a_feature_is_rejected() {
             set_weights(m, "down.gain", 0, 1..2, 1 << 13)
         }),
         ("k.gain: norm eps", |m| {
-            let mut features = first_layer(m).features();
-            features.qk_norm.as_mut().unwrap().eps[1] = 0;
-            first_layer(m).set_features(&features);
+            first_layer(m).features.qk_norm.as_mut().unwrap().eps[1] = 0;
         }),
         // These gains are in different halves of one rotary pair.
         ("scores", |m| {
@@ -190,7 +188,7 @@ fn each_violation_in_a_feature_is_rejected() {
         ("down: padding", |m| set_weights(m, "down", 0, 95..96, 1)),
         ("down: channel", |m| first_layer(m).gated = Some(5)),
         ("activation", |m| {
-            first_layer(m).activation[65_535] = 1 << 15
+            std::sync::Arc::make_mut(&mut first_layer(m).activation)[65_535] = 1 << 15
         }),
     ];
     for (at, change) in changes {

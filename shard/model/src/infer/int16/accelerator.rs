@@ -73,7 +73,6 @@ pub struct TokenRequest {
     /// The noise to add to the logits, or `None` for a greedy token.
     pub noise: Option<Noise>,
     /// Whether the caller chooses the token itself, from the row's logits.
-    #[doc(hidden)]
     pub wants_logits: bool,
 }
 
@@ -105,12 +104,10 @@ pub struct Pass<'a> {
     /// Called after each layer.
     pub progress: &'a dyn Fn(),
     /// Called with the index of each row in which a value has left its calibrated range.
-    #[doc(hidden)]
     pub on_out_of_range: &'a dyn Fn(usize, Overflow),
 }
 
 /// Receives the hidden states of a pass, so that they are copied once, to where they stay.
-#[doc(hidden)]
 pub trait StateReceiver {
     /// Returns the number of values in the state after a segment.
     fn value_count(&self, segment: usize) -> usize;
@@ -132,7 +129,6 @@ pub trait Accelerator: Send + Sync {
     fn run(&self, pass: &Pass<'_>) -> Result<Vec<i32>, GenerationError>;
 
     /// Like [`Self::run`] for [`PassOutput::Rows`], but gives `receiver` the states that it wants.
-    #[doc(hidden)]
     fn run_into(
         &self,
         pass: &Pass<'_>,
@@ -152,7 +148,6 @@ pub trait Accelerator: Send + Sync {
 
     /// Returns the most of a cache's first `positions` after which a pass or a copy can resume. Only a
     /// recurrent state cannot resume everywhere; the caller then computes the other rows again.
-    #[doc(hidden)]
     fn resumable_rows(&self, _cache: CacheId, positions: u32) -> u32 {
         positions
     }

@@ -12,7 +12,7 @@ use crate::infer::sequences::{InputToken, KvHeadCache};
 use crate::vector::dot_products;
 use crate::vector::panels::Panels;
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::circuit::descriptor::{Int16Model, LayerParams};
+use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
 use obelysk_protocol::circuit::int16::Mass;
 use std::ops::Range;
 
@@ -22,7 +22,7 @@ const MIN_TILED_ROWS: usize = 8;
 /// The attention of one layer, for some rows whose keys and values are already in the cache.
 pub(super) struct CachedAttention<'a> {
     pub descriptor: &'a Int16Model,
-    pub spec: &'a LayerParams<'a>,
+    pub spec: &'a Int16Layer,
     pub tokens: &'a [InputToken],
     /// Each row's index in the cache of its sequence.
     pub positions: &'a [u32],

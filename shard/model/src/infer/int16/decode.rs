@@ -7,11 +7,10 @@
 
 mod dense_block;
 
-use super::super::batching;
 use super::super::products::{CacheAccess, GenerationProducts};
 use super::super::sequences::{DecoderLimits, InputToken, KvHeadCache, LayerCaches, Sequences};
 use super::super::source::Source;
-use super::super::{InferError, check_head_rows, check_size};
+use super::super::{InferError, batching, check_head_rows, check_size};
 use super::attention_cached::CachedAttention;
 use super::delta::{CachedDelta, RecurrentCache};
 use super::experts::Mixture;
@@ -24,14 +23,13 @@ use super::range::{Overflow, RangeMonitor};
 use super::shape;
 use super::trace::ResidualAddTrace;
 use crate::biases::Biases;
-use crate::gains;
 use crate::packed::{PackedMatrix, PackedWeights, stride};
 use crate::vector::prefetch;
 use crate::weights::LayerMatrices;
-use crate::wide;
+use crate::{gains, wide};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{
-    Bias, DeltaRule, Experts, FeatureMatrix, Int16Model, Latents, LayerParams, NormSpec,
+    Bias, DeltaRule, Experts, FeatureMatrix, Int16Layer, Int16Model, Latents, NormSpec,
 };
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
 use obelysk_protocol::circuit::sampling::Noise;
@@ -312,7 +310,7 @@ pub(super) struct ForwardPass<'a> {
 
 /// The description and weights of the layer that a pass is running.
 struct Layer<'a> {
-    spec: &'a LayerParams<'a>,
+    spec: &'a Int16Layer,
     matrices: LayerMatrices<'a, PackedMatrix>,
     products: GenerationProducts<'a>,
     hidden_biases: &'a Biases,
@@ -353,7 +351,7 @@ impl<'a> ForwardPass<'a> {
     pub(super) fn run_layer(
         &mut self,
         index: usize,
-        spec: &LayerParams<'_>,
+        spec: &Int16Layer,
         weights: &PackedWeights,
         caches: LayerCaches<'_>,
         x: &mut Vec<i32>,
@@ -375,7 +373,7 @@ impl<'a> ForwardPass<'a> {
         let mut u = if spec.shares_norm() {
             take_norm(x, width)
         } else {
-            normalise_rows(spec.attn_norm, x, width)
+            normalise_rows(&spec.attn_norm, x, width)
         };
         x.iter_mut()
             .for_each(|x| *x = coarsen(*x, spec.features.stream_shift));
@@ -392,7 +390,7 @@ impl<'a> ForwardPass<'a> {
             if !spec.has_feed_forward() {
                 return;
             }
-            u = normalise_rows(spec.ffn_norm, x, width);
+            u = normalise_rows(&spec.ffn_norm, x, width);
         }
         let acc = match spec.features.experts {
             Some(experts) => self.experts(&layer, experts, &u),
@@ -428,8 +426,9 @@ impl<'a> ForwardPass<'a> {
             .multiply_all(&matrices, latents.as_deref().unwrap_or(u));
         let (q, kv_acc) = acc.split_at(matrices[0].outputs * token_count);
         let (k, v) = kv_acc.split_at(kv_acc.len() / 2);
-        let queries = self.gather_heads(layer, 0, q, hidden_biases.hidden_or(Bias::Q, spec.q_bias));
-        let keys = self.gather_heads(layer, 1, k, hidden_biases.hidden_or(Bias::K, spec.k_bias));
+        let queries =
+            self.gather_heads(layer, 0, q, hidden_biases.hidden_or(Bias::Q, &spec.q_bias));
+        let keys = self.gather_heads(layer, 1, k, hidden_biases.hidden_or(Bias::K, &spec.k_bias));
         let values = self.gather_heads(layer, 2, v, &spec.features.v_bias);
         let dim = self.descriptor.head_dim as usize;
         let new_entries = keys
@@ -464,7 +463,7 @@ impl<'a> ForwardPass<'a> {
                     let z = round_accumulator(gate[at * token_count + row], 0);
                     mix = gated_output(spec, activate(spec, z), mix);
                 }
-                [low[at], high[at]] = limbs(spec.o, mix);
+                [low[at], high[at]] = limbs(&spec.o, mix);
             }
         });
         layer.products.multiply_all(&[o], &inputs)
@@ -505,7 +504,7 @@ impl<'a> ForwardPass<'a> {
             for (j, &value) in outputs[row * o.inputs..][..o.inputs].iter().enumerate() {
                 let activation = activate(spec, round_accumulator(output_gate[j * rows + row], 0));
                 largest = activation.wrapping_abs().max(largest);
-                [low[j], high[j]] = limbs(spec.o, gated_output(spec, activation, value.into()));
+                [low[j], high[j]] = limbs(&spec.o, gated_output(spec, activation, value.into()));
             }
             if self.is_token(row) {
                 let monitor = layer.monitor.of_row(row);
@@ -582,7 +581,7 @@ impl<'a> ForwardPass<'a> {
     fn feed_forward(
         &self,
         layer: &Layer<'_>,
-        spec: &LayerParams<'_>,
+        spec: &Int16Layer,
         matrices: &LayerMatrices<'_, PackedMatrix>,
         u: &[i16],
     ) -> Vec<i32> {
@@ -593,7 +592,7 @@ impl<'a> ForwardPass<'a> {
             .products
             .multiply_all(&Vec::from_iter(matrices.gate_and_up()), u);
         let (gate, up) = acc.split_at(down.inputs * token_count);
-        let biases = layer.hidden_biases.hidden_or(Bias::Gate, spec.gate_bias);
+        let biases = layer.hidden_biases.hidden_or(Bias::Gate, &spec.gate_bias);
         let inputs = self.limb_columns(down.inputs, |row, low, high| {
             // The weights have pushed the table out of the cache. Its entries are requested first, so
             // that the misses overlap, and their indices wait in `low`.
@@ -616,7 +615,7 @@ impl<'a> ForwardPass<'a> {
                         shift,
                     )
                 });
-                [low[j], high[j]] = limbs(spec.down, v);
+                [low[j], high[j]] = limbs(&spec.down, v);
             }
             if self.is_token(row) {
                 let monitor = layer.monitor.of_row(row);
@@ -674,7 +673,7 @@ impl<'a> ForwardPass<'a> {
     /// Adds the accumulators of attention (`branch` 0) or of the feed-forward block (1) to the
     /// residual stream `x`, through the branch's post-norm if it has one.
     fn add_branch(&self, layer: &Layer<'_>, branch: usize, x: &mut [i32], acc: &[i32]) {
-        let spec = [layer.spec.o, layer.spec.feed_forward_output()][branch];
+        let spec = [&layer.spec.o, layer.spec.feed_forward_output()][branch];
         let hidden_bias = layer.hidden_biases.hidden([Bias::O, Bias::Down][branch]);
         let token_count = self.tokens.len();
         let width = self.descriptor.width as usize;
@@ -687,7 +686,7 @@ impl<'a> ForwardPass<'a> {
                     // high limb.
                     let at = (n * token_count + row) * 2;
                     let high = acc[at + 1].wrapping_add(hidden_bias.get(n).copied().unwrap_or(0));
-                    *x = add_to_stream(spec, n, *x, [acc[at], high]);
+                    *x = add_to_stream(&spec, n, *x, [acc[at], high]);
                 }
             };
             if let Some(norms) = layer.spec.features.post_norms {

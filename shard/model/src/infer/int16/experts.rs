@@ -11,7 +11,7 @@ use super::routing::route;
 use super::trace::ProjectionTrace;
 use crate::weights::LayerMatrices;
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, LayerParams};
+use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, Int16Layer};
 use obelysk_protocol::circuit::int16::{MASS_LOG, WEIGHTED_FRACTION_LOG, coarse_activation};
 
 /// A row's use of an expert.
@@ -45,7 +45,7 @@ pub(super) struct Mixture {
 impl Mixture {
     /// Routes the `rows` rows of the normalised stream `u`, and runs their experts.
     pub fn run<M: Sync>(
-        layer: &LayerParams<'_>,
+        layer: &Int16Layer,
         experts: Experts,
         matrices: &LayerMatrices<'_, M>,
         products: &impl StackedProducts<M>,
@@ -178,7 +178,7 @@ impl Mixture {
 
 /// Runs the expert that all of `routes` lead to.
 fn run_expert<M>(
-    layer: &LayerParams<'_>,
+    layer: &Int16Layer,
     experts: Experts,
     matrices: &LayerMatrices<'_, M>,
     products: &impl StackedProducts<M>,
@@ -253,7 +253,7 @@ fn run_expert<M>(
         .collect();
     let down = multiply(
         matrices.down(),
-        &split_limbs(layer.down, &inner, count),
+        &split_limbs(&layer.down, &inner, count),
         2 * count,
     );
     let values = SlotTrace {

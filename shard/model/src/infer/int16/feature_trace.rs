@@ -29,17 +29,13 @@ pub struct FeatureTrace {
     /// The short block with which this trace and the layer's end, if its dropped rows were skipped.
     pub short_block: Option<ShortBlock>,
     /// The keys and values of the whole text, in a link of a continued proof.
-    #[doc(hidden)]
     pub state: Option<StateTrace>,
     /// In fine attention, the weighted sums of the values' five low bits, laid out like the mix.
-    #[doc(hidden)]
     pub low_sums: Option<Vec<i32>>,
     /// The norms after a dense block and after the experts beside it. The layer's `gate`, `act`, `up`
     /// and `inner` are then that block's, and the branch of the second post-norm is their sum.
-    #[doc(hidden)]
     pub block_norms: Option<[PostNormTrace; 2]>,
     /// The recurrence of a delta slice. The layer's `gate`, `act` and `inner` are its output gate's.
-    #[doc(hidden)]
     pub delta: Option<DeltaTrace>,
 }
 

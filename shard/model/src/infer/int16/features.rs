@@ -8,7 +8,7 @@ use super::trace::{NormTrace, ResidualAddTrace};
 use crate::bounded_cache::BoundedCache;
 use crate::gains;
 use obelysk_protocol::circuit::descriptor::{
-    Int16Model, LayerParams, NormSpec, PostNorm, QkNorm, SoftCap,
+    Int16Layer, Int16Model, NormSpec, PostNorm, QkNorm, SoftCap,
 };
 use obelysk_protocol::circuit::int16::{Mass, ScoreCapTable};
 use std::convert::Infallible;
@@ -34,7 +34,7 @@ pub(super) struct ScoreScale {
 }
 
 impl ScoreScale {
-    pub fn new(layer: &LayerParams<'_>) -> Self {
+    pub fn new(layer: &Int16Layer) -> Self {
         Self {
             cap: layer.features.score_cap.map(cap_table),
             shift: layer.score_shift,

@@ -18,7 +18,7 @@ use crate::weights::{Matrix, SegmentWeights};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{
-    Bias, Int16Model, LayerParams, NormSpec, ResidualProjection,
+    Bias, Int16Layer, Int16Model, NormSpec, ResidualProjection,
 };
 use obelysk_protocol::circuit::input::CheckedRow;
 use obelysk_protocol::circuit::int16::{EXACT, INDEX, SIGMA, best_offset, reciprocals};
@@ -424,7 +424,7 @@ pub(super) fn limbs(spec: &ResidualProjection, v: i32) -> [i16; 2] {
 
 /// Looks up the activation. Its table has one entry for each 16-bit input, starting at `-2^15`.
 #[inline(always)]
-pub(super) fn activate(spec: &LayerParams<'_>, y: i16) -> i32 {
+pub(super) fn activate(spec: &Int16Layer, y: i16) -> i32 {
     spec.activation[(i32::from(y) + (1 << 15)) as usize]
 }
 
@@ -439,7 +439,7 @@ pub(super) fn gated_product(activation: i32, up: i16, shift: u8) -> i32 {
 
 /// Multiplies the output of attention or of the delta rule by the activation of its gate.
 #[inline(always)]
-pub(super) fn gated_output(spec: &LayerParams<'_>, activation: i32, value: i32) -> i32 {
+pub(super) fn gated_output(spec: &Int16Layer, activation: i32, value: i32) -> i32 {
     super::features::coarsen(activation.wrapping_mul(value), spec.gated.unwrap_or(0))
 }
 

@@ -22,13 +22,12 @@ use super::shape;
 use super::state::{input_norm_of_rows, row_range};
 use super::trace::{Int16LayerTrace, ProjectionTrace, ResidualAddTrace};
 use crate::biases::Biases;
-use crate::gains;
 use crate::weights::{LayerMatrices, Matrix, SegmentWeights};
-use crate::wide;
+use crate::{gains, wide};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::continued::{PAGE_TOKENS, Text};
 use obelysk_protocol::circuit::descriptor::{
-    Bias, DeltaRule, FeatureMatrix, Int16Model, LayerParams, ResidualProjection,
+    Bias, DeltaRule, FeatureMatrix, Int16Layer, Int16Model, ResidualProjection,
 };
 use obelysk_protocol::circuit::int16::delta::check_text as check_delta_text;
 use obelysk_protocol::circuit::passes::VisibleKeys;
@@ -98,7 +97,7 @@ pub fn layer_pass_cached(
 ) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
     let (mut trace, features) =
         layer_without_scores(descriptor, pass, weights, state, input, cache, None)?;
-    let spec = descriptor.layers[pass.layer].unpack();
+    let spec = &descriptor.layers[pass.layer];
     if spec.has_attention() {
         let scores = AttentionScores::new(descriptor, pass.tokens.log, &trace, &features);
         trace.scores = scores.all(&pass.keys(input, spec.window).ranges);
@@ -258,7 +257,7 @@ fn map_channels<T: Copy + Default + Send + Sync>(
 /// `own_keys`. Also returns the keys and values of the whole text.
 fn attend_after(
     descriptor: &Int16Model,
-    spec: &LayerParams<'_>,
+    spec: &Int16Layer,
     text: Text<'_>,
     parent: &LayerState,
     [q, k, v]: [&[i16]; 3],
@@ -294,7 +293,7 @@ fn attend_after(
 /// A layer's forward pass, whose steps fill in the traces.
 struct LayerPass<'a> {
     descriptor: &'a Int16Model,
-    spec: &'a LayerParams<'a>,
+    spec: &'a Int16Layer,
     pass: &'a Pass,
     /// The keys and values of the rows that a link inherits.
     parent: &'a LayerState,
@@ -348,14 +347,14 @@ impl LayerPass<'_> {
             }),
         };
         if let Some(acc) = mixed {
-            let (sum, post_norm) = self.add_branch(0, spec.o, &x, &acc);
+            let (sum, post_norm) = self.add_branch(0, &spec.o, &x, &acc);
             x.clone_from(&sum.x);
             self.trace.attn = sum;
             post_norms.extend(post_norm);
         }
         if spec.has_feed_forward() {
             if spec.has_attention() {
-                self.trace.ffn_norm = norm(spec.ffn_norm, &x, self.rows);
+                self.trace.ffn_norm = norm(&spec.ffn_norm, &x, self.rows);
             } else {
                 self.trace.ffn_norm.u = row_range(&self.trace.u, self.state_rows, &own_rows).into();
             }
@@ -383,8 +382,8 @@ impl LayerPass<'_> {
     /// Computes the queries, keys and values, with any latents before them and norms after them.
     fn project_qkv(&mut self, keys: &VisibleKeys) {
         let biases = [
-            [self.spec.q_bias, self.hidden_biases.hidden(Bias::Q)],
-            [self.spec.k_bias, self.hidden_biases.hidden(Bias::K)],
+            [&self.spec.q_bias, self.hidden_biases.hidden(Bias::Q)],
+            [&self.spec.k_bias, self.hidden_biases.hidden(Bias::K)],
             [&self.spec.features.v_bias[..], &[]],
         ];
         let key_rows = self.rows_of(&keys.blocks);
@@ -465,7 +464,7 @@ impl LayerPass<'_> {
         if self.spec.has_output_gate() {
             return self.gate_output(self.matrices.o(), &mix);
         }
-        self.project_limbs(self.spec.o, self.matrices.o(), Bias::O, &mix)
+        self.project_limbs(&self.spec.o, self.matrices.o(), Bias::O, &mix)
     }
 
     /// Runs the gated delta rule, and returns the accumulators of its output projection.
@@ -525,7 +524,7 @@ impl LayerPass<'_> {
                 *out = gated_output(spec, activation, value.into());
             }
         });
-        self.project_limbs(spec.o, output, Bias::O, &self.trace.inner)
+        self.project_limbs(&spec.o, output, Bias::O, &self.trace.inner)
     }
 
     /// Runs the feed-forward block and returns the accumulators of its down projection.
@@ -546,12 +545,12 @@ impl LayerPass<'_> {
     /// Like [`Self::feed_forward`], for a block without experts.
     fn dense_feed_forward(
         &mut self,
-        spec: &LayerParams<'_>,
+        spec: &Int16Layer,
         matrices: &LayerMatrices<'_, Matrix>,
     ) -> Vec<i32> {
         let trace = &mut self.trace;
         let u = &trace.ffn_norm.u;
-        let biases = [spec.gate_bias, self.hidden_biases.hidden(Bias::Gate)];
+        let biases = [&spec.gate_bias, self.hidden_biases.hidden(Bias::Gate)];
         trace.gate = project(&self.products, matrices.gate(), biases, u, self.rows);
         let rows = self.rows;
         let gate = &trace.gate.y;
@@ -577,7 +576,7 @@ impl LayerPass<'_> {
         } else {
             trace.inner = activation;
         }
-        self.project_limbs(spec.down, matrices.down(), Bias::Down, &self.trace.inner)
+        self.project_limbs(&spec.down, matrices.down(), Bias::Down, &self.trace.inner)
     }
 
     /// Projects a branch's input `v`. Both of its limbs become columns of a single matrix product.

@@ -13,7 +13,6 @@ mod attention;
 mod attention_cached;
 mod attention_tiles;
 pub mod decode;
-#[doc(hidden)]
 pub mod delta;
 mod experts;
 mod feature_trace;
@@ -47,12 +46,9 @@ pub use feature_trace::{
 pub use features::LogitCap;
 pub(crate) use forward::head_accumulators;
 pub use forward::{embed, head, head_cached, normalised_stream};
-#[doc(hidden)]
 pub use forward::{embed_text, head_of_text};
-#[doc(hidden)]
 pub use layer::layer_of_link;
 pub use layer::{layer, layer_pass, layer_pass_cached, layer_with_features, layer_without_scores};
-#[doc(hidden)]
 pub use pages::{LayerState, StateTrace};
 pub use scores::AttentionScores;
 pub use state::{input_norm, pad_to_blocks, row_range, state_after};

@@ -6,7 +6,7 @@
 //! after a wraparound. Padding rows affect no token and are ignored.
 
 use super::forward::wrap_stream;
-use obelysk_protocol::circuit::descriptor::{Int16Model, LayerParams};
+use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -58,7 +58,6 @@ impl Overflow {
 }
 
 /// The first rows of a sequence in which values have left their calibrated range.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OverflowRows {
     /// The first with any overflow.
@@ -118,7 +117,7 @@ pub struct RangeMonitor<'a> {
 impl<'a> RangeMonitor<'a> {
     /// Creates the monitor of the layer with index `layer` and parameters `spec`.
     #[must_use]
-    pub fn new(descriptor: &'a Int16Model, layer: usize, spec: &LayerParams<'_>) -> Self {
+    pub fn new(descriptor: &'a Int16Model, layer: usize, spec: &Int16Layer) -> Self {
         Self {
             descriptor,
             layer,
@@ -139,7 +138,7 @@ impl<'a> RangeMonitor<'a> {
 
     /// Returns the magnitude of a clipped activation, if the layer can clip one.
     #[must_use]
-    pub fn clipped_activation(spec: &LayerParams<'_>) -> Option<i32> {
+    pub fn clipped_activation(spec: &Int16Layer) -> Option<i32> {
         let end = spec.activation.last_chunk::<PLATEAU_ENTRIES>();
         // Experts that clamp their up projection also clamp the gate, as their float original does.
         let experts = spec.features.experts;

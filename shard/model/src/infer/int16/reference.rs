@@ -24,7 +24,7 @@ use crate::gains;
 use crate::weights::{LayerMatrices, Matrix, SegmentWeights};
 use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{
-    Bias, FeatureMatrix, Int16Model, LayerParams, NormSpec, ResidualProjection,
+    Bias, FeatureMatrix, Int16Layer, Int16Model, NormSpec, ResidualProjection,
 };
 use obelysk_protocol::circuit::int16::{
     EXACT, INDEX, Mass, SIGMA, ScoreCapTable, StreamBits, reciprocals, visible,
@@ -101,7 +101,7 @@ pub fn layer_with_features(
     let u = if spec.shares_norm() {
         shared_norm.iter().map(|&u| u as i16).collect()
     } else {
-        norm(spec.attn_norm, x, rows).u
+        norm(&spec.attn_norm, x, rows).u
     };
     let mut trace = Int16LayerTrace {
         u,
@@ -129,9 +129,9 @@ pub fn layer_with_features(
         let output = matrices.feature(FeatureMatrix::DeltaOutput);
         trace.attn = add_branch(
             0,
-            spec.o,
+            &spec.o,
             &x,
-            project_limbs(spec.o, output, &[], &gated, rows),
+            project_limbs(&spec.o, output, &[], &gated, rows),
         );
         x.clone_from(&trace.attn.x);
     }
@@ -155,18 +155,18 @@ pub fn layer_with_features(
             mix = delta::output_gate(spec, &matrices, &mix, &mut trace);
         }
         let acc = project_limbs(
-            spec.o,
+            &spec.o,
             matrices.o(),
             hidden_biases.hidden(Bias::O),
             &mix,
             rows,
         );
-        trace.attn = add_branch(0, spec.o, &x, acc);
+        trace.attn = add_branch(0, &spec.o, &x, acc);
         x.clone_from(&trace.attn.x);
     }
     if spec.has_feed_forward() {
         if spec.has_attention() {
-            trace.ffn_norm = norm(spec.ffn_norm, &x, rows);
+            trace.ffn_norm = norm(&spec.ffn_norm, &x, rows);
         } else {
             trace.ffn_norm.u.clone_from(&trace.u);
         }
@@ -201,7 +201,7 @@ pub fn layer_with_features(
 /// Fills in the queries, keys and values, and returns any latents and norms.
 fn project_qkv(
     descriptor: &Int16Model,
-    spec: &LayerParams<'_>,
+    spec: &Int16Layer,
     matrices: &LayerMatrices<'_, Matrix>,
     hidden_biases: &Biases,
     trace: &mut Int16LayerTrace,
@@ -209,8 +209,8 @@ fn project_qkv(
     let options = &spec.features;
     let rows = trace.u.len() / descriptor.width as usize;
     let biases = [
-        [spec.q_bias, hidden_biases.hidden(Bias::Q)],
-        [spec.k_bias, hidden_biases.hidden(Bias::K)],
+        [&spec.q_bias, hidden_biases.hidden(Bias::Q)],
+        [&spec.k_bias, hidden_biases.hidden(Bias::K)],
         [&options.v_bias[..], &[]],
     ];
     let latents = options.latents.map(|spec| {
@@ -254,7 +254,7 @@ fn project_qkv(
 /// Returns [`FeatureTrace::low_sums`].
 fn attend(
     descriptor: &Int16Model,
-    spec: &LayerParams<'_>,
+    spec: &Int16Layer,
     mut qk: [Vec<i16>; 2],
     v: &[i16],
     input: &PublicInput,
@@ -297,7 +297,7 @@ fn attend(
 /// Fills in the trace of a dense feed-forward block, and returns the two accumulators of its down
 /// projection.
 fn feed_forward(
-    spec: &LayerParams<'_>,
+    spec: &Int16Layer,
     matrices: &LayerMatrices<'_, Matrix>,
     hidden_biases: &Biases,
     rows: usize,
@@ -306,7 +306,7 @@ fn feed_forward(
     let u = &trace.ffn_norm.u;
     trace.gate = project(
         matrices.gate(),
-        [spec.gate_bias, hidden_biases.hidden(Bias::Gate)],
+        [&spec.gate_bias, hidden_biases.hidden(Bias::Gate)],
         u,
         rows,
     );
@@ -327,7 +327,7 @@ fn feed_forward(
         }
     }
     let bias = hidden_biases.hidden(Bias::Down);
-    project_limbs(spec.down, matrices.down(), bias, &trace.inner, rows)
+    project_limbs(&spec.down, matrices.down(), bias, &trace.inner, rows)
 }
 
 /// Divides by `2^bits` and rounds to nearest, with halves rounded up.
@@ -613,7 +613,7 @@ fn exponential(mass: Mass, i: i64) -> i64 {
 
 /// Returns a function from a key's row to its softmax input for query `i`.
 fn softmax_inputs<'a>(
-    spec: &LayerParams<'_>,
+    spec: &Int16Layer,
     scores: &'a [i32],
     head: usize,
     i: usize,
@@ -639,7 +639,7 @@ fn normaliser(mass: Mass, logits: &[i64]) -> i64 {
 /// Returns the softmax normaliser of every head and query.
 fn normalisers(
     descriptor: &Int16Model,
-    spec: &LayerParams<'_>,
+    spec: &Int16Layer,
     scores: &[i32],
     visible_rows: &[(u32, u32)],
 ) -> Vec<i32> {
@@ -658,7 +658,7 @@ fn normalisers(
 /// Returns the attention-weighted sums of values, before rounding.
 fn mix(
     descriptor: &Int16Model,
-    spec: &LayerParams<'_>,
+    spec: &Int16Layer,
     scores: &[i32],
     lambda: &[i32],
     v: &[i16],

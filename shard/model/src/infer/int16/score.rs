@@ -112,7 +112,6 @@ impl GivenCompletion {
     }
 
     /// States that each token was chosen from its mask. Such a completion must be exact.
-    #[doc(hidden)]
     #[must_use]
     pub fn masked(self, masks: Vec<TokenMask>) -> Self {
         Self {
@@ -123,7 +122,6 @@ impl GivenCompletion {
 
     /// Marks the completion as constrained, and gives the masks of its tokens from index `first` on.
     /// That suffices to measure those tokens.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_masks_at(mut self, first: usize, masks: Vec<TokenMask>) -> Self {
         self.masks = vec![TokenMask::free(); self.completion.len()];
@@ -139,7 +137,6 @@ impl GivenCompletion {
     }
 
     /// Returns the mask of each token of a constrained completion.
-    #[doc(hidden)]
     #[must_use]
     pub fn masks(&self) -> &[TokenMask] {
         &self.masks
@@ -147,7 +144,6 @@ impl GivenCompletion {
 
     /// Returns whether the model must run to find the lists. Masks alone need no measuring, because
     /// the proof shows that the tokens are exact.
-    #[doc(hidden)]
     #[must_use]
     pub fn needs_logits(&self) -> bool {
         self.masks.is_empty() || !self.decoding.is_plain()

@@ -40,7 +40,6 @@ impl AttentionScores {
     }
 
     /// Like [`Self::new`], for the keys of all pages that a link inherits, if there are any.
-    #[doc(hidden)]
     #[must_use]
     pub fn of_inherited(
         model: &Int16Model,

@@ -6,7 +6,7 @@ use crate::packed::PackedWeights;
 use crate::weights::{SegmentWeights, int16_segment_shapes};
 use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{
-    Experts, Int16Model, LayerFeatures, LayerParams, MAX_TOKENS, Slice,
+    Experts, Int16Layer, Int16Model, LayerFeatures, MAX_TOKENS, Slice,
 };
 use obelysk_protocol::circuit::int16::delta;
 use obelysk_protocol::circuit::{Pass, PublicInput};
@@ -98,7 +98,7 @@ pub(super) fn check_pass<'d>(
     weights: &SegmentWeights,
     state: &[i32],
     input: &PublicInput,
-) -> Result<LayerParams<'d>, InferError> {
+) -> Result<&'d Int16Layer, InferError> {
     check_input(descriptor, input)?;
     check_size(
         "rows of a pass",
@@ -121,12 +121,11 @@ pub(super) fn check_pass<'d>(
 pub(super) fn checked_layer_spec(
     descriptor: &Int16Model,
     index: usize,
-) -> Result<LayerParams<'_>, InferError> {
+) -> Result<&Int16Layer, InferError> {
     let spec = descriptor
         .layers
         .get(index)
-        .ok_or(InferError::Segment(index + 1))?
-        .unpack();
+        .ok_or(InferError::Segment(index + 1))?;
     check_size(
         "group * kv_heads",
         descriptor
@@ -168,12 +167,10 @@ pub(super) fn checked_layer_spec(
 }
 
 /// Checks the sizes and shifts of a layer's features.
-fn check_features(descriptor: &Int16Model, spec: &LayerParams<'_>) -> ShapeResult {
+fn check_features(descriptor: &Int16Model, spec: &Int16Layer) -> ShapeResult {
     let features = &spec.features;
     if *features == LayerFeatures::default() {
-        // Malformed features read as none, and are reported as excess entries of the table.
-        let entries = spec.activation.len() + spec.malformed_words;
-        return check_size("activation", entries, 1 << 16);
+        return Ok(());
     }
     if let Some(frequencies) = &features.frequencies {
         check_size(

@@ -137,7 +137,6 @@ impl<'a> Chunk<'a> {
 
     /// Like [`Self::with_next_tokens`], with any decoding. `chooser` must have the completion up to
     /// the chunk's last row, with any draft. `mask` applies to each requested token.
-    #[doc(hidden)]
     #[must_use]
     pub const fn with_chosen_tokens(
         self,
@@ -305,7 +304,6 @@ impl Stage {
     }
 
     /// Returns where values of this stage have left their calibrated range in a sequence.
-    #[doc(hidden)]
     #[must_use]
     pub fn overflows(&self, sequence: u64) -> OverflowRows {
         let state = self.sequences.get(&sequence);

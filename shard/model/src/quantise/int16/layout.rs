@@ -36,6 +36,7 @@ pub(crate) fn initial_descriptor(config: &DecoderSpec, options: &QuantiseOptions
         stream_log: 24,
         hidden_weights: options.hidden_weights,
         hidden_biases: 0,
+        one_witness: false,
         learned_positions: config.position_table,
         frequencies: to_turns(&config.rope),
         layers: Vec::new(),

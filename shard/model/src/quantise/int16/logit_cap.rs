@@ -45,8 +45,6 @@ pub(crate) fn proved_logit_cap(config: &DecoderSpec) -> Option<f64> {
 /// Stores the cap among the features of the last layer.
 pub(crate) fn set_logit_cap(model: &mut Int16Model, cap: Option<SoftCap>) {
     if let Some(layer) = model.layers.last_mut() {
-        let mut features = layer.features();
-        features.logit_cap = cap;
-        layer.set_features(&features);
+        layer.features.logit_cap = cap;
     }
 }

@@ -389,7 +389,7 @@ impl LayerContext<'_> {
                 dense_matrices = dense.matrices;
             }
             spec.gate_bias = block.gate_bias;
-            spec.activation = block.activation;
+            spec.activation = block.activation.into();
             spec.gated = block.product_shift;
             spec.down = block.down;
             matrices.extend(block.matrices);
@@ -404,7 +404,7 @@ impl LayerContext<'_> {
         }
         let (latents, latent_matrix) = self.quantise_latents().unzip();
         features.latents = latents;
-        spec.set_features(&features);
+        spec.features = features;
         matrices.extend(feature_matrices);
         let kinds = [FeatureMatrix::GateBias, FeatureMatrix::UpBias];
         for (biases, kind) in expert_biases.iter().flatten().zip(kinds) {
@@ -434,9 +434,10 @@ impl LayerContext<'_> {
             o: projection.clone(),
             ffn_norm: norm_spec(self.config, eps, fraction),
             gate_bias: Vec::new(),
-            activation: vec![0; ACTIVATION_ROWS],
+            activation: vec![0; ACTIVATION_ROWS].into(),
             gated: self.config.gated.then_some(8),
             down: projection,
+            features: Default::default(),
         }
     }
 

@@ -206,7 +206,7 @@ impl LayerContext<'_> {
         let format = float.formats[params.encoding_index];
         let o = float.branch.round(&params);
         let mut spec = Int16Layer {
-            activation: float.curve.table(format.table_unit),
+            activation: float.curve.table(format.table_unit).into(),
             gated: Some(format.shift),
             o: params.spec,
             ..self.blank_layer(scales)
@@ -237,7 +237,7 @@ impl LayerContext<'_> {
                 .gate
                 .round(name, float.gate_scale, float.gate.outputs()),
         );
-        spec.set_features(&features);
+        spec.features = features;
         Ok((spec, SegmentWeights { matrices }))
     }
 }

@@ -32,11 +32,11 @@ use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::groups::Groups;
-use obelysk_protocol::verifier::hiding::check_supported;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
+use obelysk_protocol::verifier::ungrouped::check_supported;
 use obelysk_shard::hiding::{
     self, HidingProver, ProofKeys, SegmentKeys, SegmentSecret, SharedKeys,
 };

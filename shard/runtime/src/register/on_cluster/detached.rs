@@ -28,7 +28,7 @@ struct Spec {
     name: String,
     #[serde(with = "StoredOptions")]
     options: RegisterOptions,
-    /// A job that release 0.2.2 stored names the recipe of a home folder. It goes on with today's.
+    /// A stored job may name the recipe of a home folder. It goes on with today's.
     #[serde(default, rename = "defaults", skip_serializing)]
     _recipe: IgnoredAny,
     trust_nodes: bool,

@@ -30,7 +30,6 @@ use crate::models::adapters;
 use crate::models::generation_notes::GenerationNotes;
 use crate::models::home::HomeFolder;
 use crate::models::local_source::is_model_file;
-#[doc(hidden)]
 pub use detached::{detach, run_detached};
 use driver::Driver;
 use obelysk_model::import::generation::GenerationSettings;
@@ -83,7 +82,7 @@ impl<'a> Options<'a> {
         chosen: &RegisterOptions,
     ) -> Result<Self, Error> {
         if chosen.row_log.is_some() || chosen.codewords != Codewords::Recomputed {
-            let reason = "a cluster supports neither --row-log nor --codewords";
+            let reason = "a cluster supports neither --row-log nor stored codewords";
             return Err(RegistrationError::NotOnCluster(format!(
                 "{reason}: {REGISTER_LOCALLY_HINT}"
             ))
@@ -106,7 +105,7 @@ impl<'a> Options<'a> {
             recipe,
             security: chosen.security,
             trees: chosen.trees,
-            groups: chosen.groups,
+            groups: chosen.group_count(),
         })
     }
 
@@ -130,11 +129,7 @@ impl<'a> Options<'a> {
                 "a cluster registers int16 weights only, because int8 is not quantised layer by \
                  layer",
             ),
-            (Suite::Poseidon252, None) => refuse(
-                "for a contract, int8 weights are tried first, but a cluster produces only int16. \
-                 Pass --weights int16, or else",
-            ),
-            (Suite::Poseidon252, Some(Weights::Int16)) => Ok(Poseidon252::ID),
+            (Suite::Poseidon252, _) => Ok(Poseidon252::ID),
             (Suite::Blake2s, _) => Ok(Blake2s::ID),
         }
     }

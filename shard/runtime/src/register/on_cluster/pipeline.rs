@@ -10,7 +10,6 @@ use super::Options;
 use super::REGISTER_LOCALLY_HINT;
 use super::driver::Driver;
 use super::groups;
-use crate::earlier_formats::trees::EarlierTrees;
 use crate::error::{ClusterError, Error, RegistrationError};
 use crate::host::Host;
 use crate::models::manifest::{FIDELITY_FILE, MANIFEST_FILE};
@@ -22,6 +21,7 @@ use crate::register::{
     Commitments, FeaturePolicy, GroupDigests, Layout, LayoutRequest, Plans, RegisterOptions,
     SAMPLE_NOT_CONCLUSIVE, Security,
 };
+use crate::ungrouped::trees::UngroupedTrees;
 use obelysk_model::fetch::remote::{FileDigests, PinnedCheckpoint};
 use obelysk_model::import::{ImportError, ModelConfig};
 use obelysk_model::manifest::{self, FileEntry};
@@ -81,7 +81,7 @@ struct PlanTasks<'a> {
     suite: u8,
     layout: LayoutRequest,
     /// The requested trees, unless they are layer groups.
-    earlier: Option<EarlierTrees>,
+    earlier: Option<UngroupedTrees>,
     /// The layout of the model's outline, for estimates.
     expected: Layout,
 }
@@ -166,7 +166,7 @@ impl<'a> Pipeline<'a> {
                 steps: Steps::new(plans.main, &tensors)?,
                 sample: plans.sample,
                 suite,
-                earlier: layout.trees().earlier(),
+                earlier: layout.trees().ungrouped(),
                 layout: layout.clone(),
                 expected: expected.clone(),
             })
@@ -333,7 +333,7 @@ impl PlanTasks<'_> {
                 let digests = groups::commit(driver, self.suite, descriptor, groups, &weights)?;
                 (GroupDigests::insert(&digests, groups, blank)?, None)
             }
-            Commitments::Earlier(trees) => {
+            Commitments::Ungrouped(trees) => {
                 trees.commit_on_nodes(driver, self.suite, blank, &weights, quantised)?
             }
         };

@@ -100,7 +100,7 @@ impl Cluster {
     }
 
     /// Like [`Model::generate`], but on the cluster's nodes. The answer is unverified until it is
-    /// proved. A model with int8 weights, such as `pocket`, generates on this machine.
+    /// proved. A model with int8 weights generates on this machine.
     ///
     /// # Errors
     /// [`Error::Cluster`], or an error of [`Model::generate`].

@@ -138,7 +138,7 @@ impl Home {
     /// Returns a handle to the cluster whose coordinator printed this address on startup. Nothing
     /// is sent yet.
     ///
-    /// `credential` is a file from `obelysk client create`. The default is `client.toml` or
+    /// `credential` is a file from `obelysk cluster client create`. The default is `client.toml` or
     /// `coordinator/admin.toml` in this folder, if it belongs to that cluster.
     ///
     /// # Errors

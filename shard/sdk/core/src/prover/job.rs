@@ -8,7 +8,6 @@ use obelysk_net::identity::Id;
 use obelysk_net::usage;
 use obelysk_protocol::circuit::padded::Class;
 use obelysk_runtime::cluster::remote;
-use obelysk_runtime::earlier_formats::modes::JobMode;
 use obelysk_runtime::inference::products;
 use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::proving::chain_job::{self, ChainJob, Conflict};
@@ -16,6 +15,7 @@ use obelysk_runtime::proving::device::min_gpus_per_segment;
 use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::proving::nodes::Nodes as _;
 use obelysk_runtime::proving::prove::{self, DevicePlan, PendingJob};
+use obelysk_runtime::ungrouped::modes::JobMode;
 use std::sync::{Arc, PoisonError};
 
 /// A proof that has passed every check but is not yet started, from [`Prover::plan`]. Dropping it

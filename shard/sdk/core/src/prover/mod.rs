@@ -5,7 +5,6 @@ mod bridge;
 mod cluster;
 mod cluster_jobs;
 mod compress;
-mod earlier_formats;
 mod generate;
 mod home;
 mod inference;
@@ -15,6 +14,7 @@ mod parent;
 mod proof;
 mod register;
 mod request;
+mod ungrouped;
 
 pub use cluster::Cluster;
 pub use cluster_jobs::{FetchedProof, JobId};

@@ -7,12 +7,12 @@ use crate::{
 use obelysk_protocol::circuit::padded::unpadded;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
-use obelysk_runtime::earlier_formats::modes::JobMode;
 use obelysk_runtime::models::home::write_private;
 use obelysk_runtime::proving::chain_job::ChainSummary;
 use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::proving::prove::ProofWithCost;
 use obelysk_runtime::text::hidden_text;
+use obelysk_runtime::ungrouped::modes::JobMode;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -86,7 +86,7 @@ impl ProveOptions {
 
     /// Makes a *continued proof*: one that a later proof can continue, and that is cut into *links* to
     /// fit the memory. It needs one answer of an int16 decoder with public weights and layer groups.
-    /// On a cluster, each link is a job. Verifiers before release 0.2.2 reject it.
+    /// On a cluster, each link is a job.
     ///
     /// ```no_run
     /// use obelysk_sdk::{DeviceChoice, Home, ProveOptions, Request};
@@ -130,7 +130,7 @@ impl ProveOptions {
 
     /// Pads the proof to one of a few sizes, so that the model's [key list](crate::Model::key_list) covers it once it is
     /// [compressed](crate::Model::compress). It needs one greedy answer, with at most
-    /// [choices](crate::Constraint::choices). Verifiers before release 0.2.2 reject it.
+    /// [choices](crate::Constraint::choices).
     #[must_use]
     pub fn padded(mut self, padded: bool) -> Self {
         self.padded = padded;

@@ -5,10 +5,8 @@ use super::{Check, Outcome, gpu};
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
-use obelysk_cuda::estimate::GpuSpec;
-use obelysk_cuda::full_check::{
-    self, CheckError, CheckResult, DefaultProof, DeviceResults, GroupTimes,
-};
+use obelysk_cuda::estimate::TimeRange;
+use obelysk_cuda::full_check::{self, CheckError, CheckResult, DefaultProof, DeviceResults};
 use obelysk_cuda::gpu::probe::{self, GpuInfo};
 use obelysk_cuda::gpu::{Gpu, nccl};
 use obelysk_cuda::metered::Metered;
@@ -62,19 +60,7 @@ pub fn run(
         let report = &mut reports[index];
         let prefix = format!("cuda:{}", report.ordinal);
         let on_start = |name| spinner.set_message(format!("{prefix} {name}"));
-        let mut results = full_check::check_device(backend, &on_start);
-        on_start("estimate");
-        let facts = backend.device().facts();
-        let spec = GpuSpec::of_device_or_reference(&facts.name, facts.architecture);
-        if let Some(spec) = spec
-            && let Err(error) = results.estimate(spec, &home.cache().join("shim"))
-        {
-            gpu_checks.push(Check::warned(
-                format!("{prefix} estimate"),
-                error,
-                DEVICE_REMEDY,
-            ));
-        }
+        let results = full_check::check_device(backend, &on_start);
         gpu_checks.extend(to_checks(&prefix, &results.checks, Some(&results)));
         report.measured = Some(results);
     }
@@ -182,16 +168,14 @@ fn remedy(error: &CheckError) -> &'static str {
 }
 
 fn describe_times(proof: &DefaultProof) -> String {
-    let describe = |times: GroupTimes| {
-        let [wall, gpu] = [times.wall_seconds, times.gpu_seconds].map(|seconds| seconds * 1e3);
-        format!("{wall:.0} ms ({gpu:.0} ms on the GPU)")
-    };
     let mut text = format!(
-        "same as the CPU: a group takes {}",
-        describe(proof.measured)
+        "same as the CPU: a group takes {:.0} ms ({:.0} ms on the GPU)",
+        proof.measured.wall_seconds * 1e3,
+        proof.measured.gpu_seconds * 1e3
     );
-    if let Some((gpu, times)) = proof.estimated_for.zip(proof.estimated) {
-        text += &format!("; the estimate for {gpu} is {}", describe(times));
+    if let Some((gpu, estimate)) = proof.estimated_for.zip(proof.estimated) {
+        let range = TimeRange::new(estimate.low.wall_seconds, estimate.high_wall_seconds);
+        text += &format!("; the estimate for {gpu} is {range}");
     }
     text
 }

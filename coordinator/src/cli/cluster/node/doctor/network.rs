@@ -242,7 +242,9 @@ pub fn unreachable_check(name: &str, error: &TransportError) -> Check {
             "use a token for the cluster at this address; if you already do, the connection is \
              being intercepted"
         }
-        TransportError::NoCommonVersion => "install the coordinator's release on this machine",
+        TransportError::NoCommonVersion => {
+            "install one release everywhere, and upgrade the coordinators first"
+        }
         TransportError::Clock { .. } => "set this machine's clock, for example by NTP",
         TransportError::Setup(_) => "let this process open UDP sockets, or use `--transport auto`",
         _ => "see the coordinator's log",

@@ -1,10 +1,9 @@
 //! Simulates the coordinator's link, cores and memory, and counts what jobs use of them. Rates are
 //! estimates, unless their comments name a measurement.
 
-use super::earlier_formats::SegmentJob;
 use super::workload::Workload;
 use crate::cli::tools::bench::coordinator_cost::CoordinatorCost;
-use obelysk_coordinator::core::{Needs, Work};
+use obelysk_coordinator::core::Work;
 use obelysk_node::engine::WorkKind;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -21,18 +20,15 @@ const VERIFY_S_PER_COLUMN: f64 = 2.6e-6;
 const ADMIT_S_PER_COLUMN: f64 = 1.3e-6;
 /// Grinding before the seed.
 const SEED_S: f64 = 0.1;
-/// Sending or receiving. `bench transfer` reaches 3.1 Gbit/s with one core at each end.
+/// Sending or receiving. `obelysk-bench transfer` reaches 3.1 Gbit/s with one core at each end.
 const TRANSFER_S_PER_BYTE: f64 = 2.6e-9;
 /// Reading a blob, and hashing it or decoding and evaluating it.
 const READ_S_PER_BYTE: f64 = 3e-9;
 
 /// Returns the core-seconds of verifying a whole proof.
 pub fn verify_s(workload: &Workload) -> f64 {
-    VERIFY_S_PER_COLUMN * all_columns(workload) + READ_S_PER_BYTE * workload.proof_bytes as f64
-}
-
-fn all_columns(workload: &Workload) -> f64 {
-    workload.units.iter().map(|unit| unit.columns).sum()
+    let columns: f64 = workload.units.iter().map(|unit| unit.columns).sum();
+    VERIFY_S_PER_COLUMN * columns + READ_S_PER_BYTE * workload.proof_bytes as f64
 }
 
 /// Work for one of the coordinator's cores. Its memory is a multiple of the blobs that it reads, as
@@ -40,18 +36,18 @@ fn all_columns(workload: &Workload) -> f64 {
 #[derive(Clone, Copy)]
 pub struct Task {
     seconds: f64,
-    pub memory_bytes: u64,
+    memory_bytes: u64,
 }
 
 impl Task {
-    pub fn reading(bytes: u64, memory_factor: u64) -> Self {
+    fn reading(bytes: u64, memory_factor: u64) -> Self {
         Self {
             seconds: READ_S_PER_BYTE * bytes as f64,
             memory_bytes: memory_factor * bytes,
         }
     }
 
-    pub fn plus(self, seconds: f64) -> Self {
+    fn plus(self, seconds: f64) -> Self {
         Self {
             seconds: self.seconds + seconds,
             ..self
@@ -62,20 +58,14 @@ impl Task {
     pub fn admit(workload: &Workload) -> Vec<Self> {
         let task =
             |columns: f64| Self::reading(workload.spec_bytes, 1).plus(ADMIT_S_PER_COLUMN * columns);
-        if workload.earlier.is_some() {
-            return vec![task(all_columns(workload))];
-        }
         let groups = workload.units.iter();
         groups.map(|unit| task(unit.columns)).collect()
     }
 
     /// Returns the check of an item's result, which has `result_bytes` bytes.
-    pub fn check(workload: &Workload, work: Work, needs: &Needs, result_bytes: u64) -> Self {
-        let task = match workload.earlier {
-            // A group's states are compared by their digests.
-            None => Self::reading(result_bytes, 2),
-            Some(_) => SegmentJob::check(work, needs, result_bytes),
-        };
+    pub fn check(workload: &Workload, work: Work, result_bytes: u64) -> Self {
+        // A group's states are compared by their digests.
+        let task = Self::reading(result_bytes, 2);
         match work.kind {
             WorkKind::Prove => task.plus(VERIFY_S_PER_COLUMN * workload.unit(work).columns),
             _ => task,
@@ -83,17 +73,13 @@ impl Task {
     }
 
     /// Returns the derivation of the challenge from commits of this total size.
-    pub fn challenge(workload: &Workload, commit_bytes: u64) -> Self {
-        let task = Self::reading(commit_bytes, 1).plus(SEED_S);
-        workload.earlier.map_or(task, |job| job.challenge(task))
+    pub fn challenge(commit_bytes: u64) -> Self {
+        Self::reading(commit_bytes, 1).plus(SEED_S)
     }
 
-    /// Returns the assembly of the proof. Only without groups is it verified a second time.
+    /// Returns the assembly of the proof, whose pieces have been verified.
     pub fn assemble(workload: &Workload) -> Self {
-        let task = Self::reading(workload.proof_bytes, 4);
-        workload.earlier.map_or(task, |_| {
-            task.plus(VERIFY_S_PER_COLUMN * all_columns(workload))
-        })
+        Self::reading(workload.proof_bytes, 4)
     }
 }
 

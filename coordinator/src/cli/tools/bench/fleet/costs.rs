@@ -2,13 +2,13 @@
 
 use super::layer_times::GpuLayer;
 use super::plan::Plan;
-use super::workload::{Size, Unit, Workload};
+use super::workload::{Unit, Workload};
 use obelysk_coordinator::core::Work;
 use obelysk_cuda::estimate::TimeRange;
+use obelysk_cuda::estimate::layer_times::Steps;
 use obelysk_model::validate::internal::OperationCounts;
 use obelysk_node::engine::WorkKind;
 use obelysk_runtime::proving::estimate::StepSeconds;
-use serde::Deserialize;
 
 /// Times that were measured on one CPU may be this many times as long on another.
 const CPU_SLOWDOWN: f64 = 2.0;
@@ -34,47 +34,6 @@ impl Bound {
         match self {
             Self::Low => range.low,
             Self::High => range.high,
-        }
-    }
-}
-
-/// The seconds of a segment's steps.
-#[derive(Clone, Copy, Deserialize)]
-pub struct Steps {
-    pub forward: f64,
-    /// The part of committing that follows the forward pass.
-    pub encode: f64,
-    pub prove: f64,
-    pub open: f64,
-}
-
-impl Steps {
-    /// Combines the times of equal steps.
-    pub fn zip(self, other: Self, combine: impl Fn(f64, f64) -> f64) -> Self {
-        Self {
-            forward: combine(self.forward, other.forward),
-            encode: combine(self.encode, other.encode),
-            prove: combine(self.prove, other.prove),
-            open: combine(self.open, other.open),
-        }
-    }
-
-    pub fn total(self) -> f64 {
-        self.forward + self.encode + self.prove + self.open
-    }
-
-    /// Converts the times of a segment of size `from` to one of size `to`. Every step handles the
-    /// committed values, whose number grows faster than the text. About half of the forward pass
-    /// is matrix products instead, and half of the opening reads the weights.
-    pub fn scaled(self, from: Size, to: Size) -> Self {
-        let weights = to.weight_bytes as f64 / from.weight_bytes as f64;
-        let values = to.values as f64 / from.values as f64;
-        let products = weights * to.rows as f64 / from.rows as f64;
-        Self {
-            forward: self.forward * products.midpoint(values),
-            encode: self.encode * values,
-            prove: self.prove * values,
-            open: self.open * weights.midpoint(values),
         }
     }
 }
@@ -206,18 +165,15 @@ impl<'a> Costs<'a> {
         self.load_s_per_byte * unit.weight_bytes as f64
     }
 
-    /// Returns the time of an item. `step` is the number of the job's aggregated step.
-    pub fn item(&self, work: Work, step: u32) -> f64 {
+    /// Returns the time of an item.
+    pub fn item(&self, work: Work) -> f64 {
         let unit = self.workload.unit(work);
-        if let Some(job) = self.workload.earlier {
-            return job.item_s(self, unit, work.kind, step);
-        }
         match work.kind {
             WorkKind::Forward if unit.state_bytes == 0 => 0.0,
             WorkKind::Forward => self.forward(unit),
             WorkKind::Commit => self.commit(unit),
-            WorkKind::Prove => self.prove(unit) + self.open(unit),
-            WorkKind::Open | WorkKind::Joint => self.open(unit),
+            // A group's last item proves and opens it.
+            _ => self.prove(unit) + self.open(unit),
         }
     }
 }

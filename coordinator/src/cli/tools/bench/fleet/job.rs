@@ -59,14 +59,20 @@ impl<'a> Job<'a> {
             registration,
             context_tokens,
         } = JobModel::new(home, args, layout, longest_rows.max(args.other_rows))?;
+        if !model.is_grouped() {
+            return Err(Failure::input(
+                "only a model with two or more layer groups is spread over a fleet: name its \
+                 checkpoint or its shape, without --groups 1",
+            ));
+        }
         let is_too_long = rows > model.max_tokens() || args.max_tokens as usize > MAX_TOKENS;
         // The proof of a model without continued proofs fails, and says why.
-        let links = (is_too_long && check_model(&(&model).into()).is_ok()).then_some(Step {
+        let links = (is_too_long && check_model(&model).is_ok()).then_some(Step {
             sequence,
             inherited_tokens: 0,
         });
         let planned = links.map_or(sequence, |_| Sequence::greedy(1, PLANNED_LINK_ROWS));
-        let workload = Workload::new(&model, planned, 1)?;
+        let workload = Workload::new(&model, planned)?;
         let units = Groups::from_sizes(workload.units.iter().map(|unit| unit.segments.len()))
             .ok_or_else(|| Failure::input("the model has no segments"))?;
         Ok(Self {

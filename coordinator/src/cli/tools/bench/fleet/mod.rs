@@ -6,7 +6,6 @@ mod capacity;
 mod chart;
 mod coordinator;
 mod costs;
-mod earlier_formats;
 mod fit;
 mod generation;
 mod hardware;
@@ -34,7 +33,7 @@ use clap::{Args, Parser};
 use hardware::Fleet;
 use job::Job;
 use obelysk_cuda::estimate::GpuSpec;
-use obelysk_runtime::earlier_formats::trees::trees_name;
+use obelysk_runtime::ungrouped::trees::trees_name;
 use plan::Plan;
 use projection::Projection;
 use report::Report;
@@ -49,17 +48,13 @@ pub struct FleetArgs {
     #[command(flatten)]
     job: JobArgs,
     /// Also draw the time of an answer and of its proof on up to `--nodes` nodes into this SVG
-    /// file, beside the proofs with one group per layer and with joint trees.
+    /// file, beside the proof with one group per layer.
     #[arg(long, value_name = "FILE")]
     chart: Option<PathBuf>,
     /// Print one table row for the fleet that these options describe, such as "--gpu h100 --nodes
     /// 8". Can be repeated.
     #[arg(long, value_name = "OPTIONS", allow_hyphen_values = true, conflicts_with_all = ["HardwareArgs", "chart"])]
     compare: Vec<String>,
-    /// Only run the cost model, and write its times of a layer on every GPU to this file, in the
-    /// format of configs/layer-times.toml. Needs NVRTC, and takes minutes.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["HardwareArgs", "chart", "compare"])]
-    write_times: Option<PathBuf>,
 }
 
 /// The options that describe a fleet.
@@ -165,9 +160,6 @@ fn parse_price(text: &str) -> Result<f64, &'static str> {
 
 /// Runs `bench fleet`.
 pub fn run(out: &Out, home: &Home, args: &FleetArgs) -> Result<(), Failure> {
-    if let Some(file) = &args.write_times {
-        return layer_times::write(out, home, file);
-    }
     if !args.compare.is_empty() {
         return compare(out, home, args);
     }
@@ -204,8 +196,8 @@ pub fn run(out: &Out, home: &Home, args: &FleetArgs) -> Result<(), Failure> {
 }
 
 fn print_heading(out: &Out, job: &Job<'_>) {
-    let trees = layout::describe(&job.model);
-    out.heading(&format!("Estimates for {job}, {trees}"));
+    let groups = layout::describe(&job.model);
+    out.heading(&format!("Estimates for {job}, {groups}"));
 }
 
 /// Prints a table of the fleets of `--compare`.

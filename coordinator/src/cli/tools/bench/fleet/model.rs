@@ -5,7 +5,8 @@ use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::model::register::{LayoutRequest, RegisterOptions};
 use crate::cli::model::validate::layout::{options_for_length, whole_outline};
-use crate::cli::tools::bench::layout::{self, LayoutArgs};
+use crate::cli::tools::bench::layout::LayoutArgs;
+use obelysk_coordinator::bench;
 use obelysk_model::import::{DecoderSpec, ModelConfig, read_config};
 use obelysk_model::preset::{self, Preset};
 use obelysk_model::random_model::RandomModel;
@@ -75,7 +76,7 @@ impl JobModel {
         if matches!(registered.descriptor, Descriptor::Encoder(_)) {
             return Err(not_a_decoder());
         }
-        if layout.groups.is_some() || layout.trees.is_some() {
+        if layout.groups.is_some() {
             return Err(Failure::input(
                 "a registered model has its layer groups: remove --groups, or name its checkpoint",
             ));
@@ -94,7 +95,7 @@ impl JobModel {
         options: &RegisterOptions,
         rows: usize,
     ) -> Result<Self, Failure> {
-        let shape = layout::parse_shape(name, args.layers)?;
+        let shape = bench::parse_shape(name, args.layers)?;
         let named = preset::named(name).ok().filter(|_| !args.is_seeded);
         let preset = Preset {
             layers: shape.layers.into(),
@@ -113,7 +114,7 @@ impl JobModel {
         } else {
             // This is the model of `bench scale`. No weight is generated, so any seed will do.
             let source = RandomModel::int16(&shape, 0).with_context(rows as u32 + 1);
-            layout::blank_registration(home, options, &source)?
+            bench::blank_registration(home, options, &source)?
         };
         Ok(Self {
             registration: Some(needs::estimate(&config, &registered)?),

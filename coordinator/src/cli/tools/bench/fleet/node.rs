@@ -73,8 +73,7 @@ impl Node {
         let unit = costs.workload.unit(work);
         let weight_passes = match work.kind {
             WorkKind::Forward | WorkKind::Commit => 1.0,
-            WorkKind::Prove => WEIGHT_PASSES - 1.0,
-            WorkKind::Open | WorkKind::Joint => 0.0,
+            _ => WEIGHT_PASSES - 1.0,
         };
         let mut seconds = weight_passes * unit.weight_bytes as f64 * self.move_s_per_byte;
         if work.kind == WorkKind::Forward {

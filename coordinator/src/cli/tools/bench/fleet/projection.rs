@@ -27,7 +27,7 @@ impl<'a> Projection<'a> {
             return Ok(None);
         };
         let model = &job.model;
-        check_model(&model.into())?;
+        check_model(model)?;
         let history = |step: &Step| {
             let statement = step.whole_history(model)?;
             let workload = statement.map(|statement| Workload::of_statement(model, &statement));

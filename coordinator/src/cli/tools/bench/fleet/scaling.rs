@@ -18,6 +18,9 @@ use serde::Serialize;
 use std::num::NonZeroUsize;
 use std::path::Path;
 
+/// The fewest groups of a model whose proofs are spread over nodes.
+const MIN_GROUPS: usize = 2;
+
 /// The low end of one proof's time.
 #[derive(Serialize)]
 struct Point {
@@ -52,8 +55,7 @@ fn fleets(plan: &Plan<'_>) -> Vec<Fleet> {
 }
 
 fn proof_curve(job: &Job<'_>, fleets: &[Fleet]) -> Result<Curve, Failure> {
-    let mode = job.model.default_mode() as u8;
-    let workload = Workload::new(&job.model, job.workload.input.sequences[0], mode)?;
+    let workload = Workload::new(&job.model, job.workload.input.sequences[0])?;
     let point = |fleet: &Fleet| {
         let plan = Plan::new(job, fleet);
         let mut costs = Costs::new(&plan, Bound::Low);
@@ -75,22 +77,18 @@ fn proof_curve(job: &Job<'_>, fleets: &[Fleet]) -> Result<Curve, Failure> {
     })
 }
 
-/// Writes the chart, and returns the proofs of the job's registration and of two others.
+/// Writes the chart, and returns the proofs of the job's registration and of one with a group for
+/// each layer.
 pub fn draw(out: &Out, home: &Home, plan: &Plan<'_>, file: &Path) -> Result<Vec<Curve>, Failure> {
     let Plan { job, fleet, .. } = *plan;
     let fleets = fleets(plan);
     let mut curves = vec![proof_curve(job, &fleets)?];
-    // A text with passes is simulated only with layer groups.
-    let joint = (job.workload.passes == 1).then_some(1);
-    for groups in std::iter::once(job.model.descriptor.layer_count()).chain(joint) {
-        let layout = LayoutArgs {
-            trees: None,
-            groups: NonZeroUsize::new(groups),
-        };
-        let curve = proof_curve(&Job::new(home, job.args, layout)?, &fleets)?;
-        if curves.iter().all(|other| other.name != curve.name) {
-            curves.push(curve);
-        }
+    let per_layer = LayoutArgs {
+        groups: NonZeroUsize::new(job.model.descriptor.layer_count().max(MIN_GROUPS)),
+    };
+    let curve = proof_curve(&Job::new(home, job.args, per_layer)?, &fleets)?;
+    if curve.name != curves[0].name {
+        curves.push(curve);
     }
     let mut answers = Vec::new();
     let mut proofs = Vec::new();

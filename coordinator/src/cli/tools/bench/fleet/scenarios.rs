@@ -1,10 +1,8 @@
 //! Simulates single proofs and queues of them, and prints how busy the nodes and the coordinator are.
 
 use super::costs::{Bound, Costs};
-use super::earlier_formats::SegmentJob;
 use super::plan::Plan;
 use super::simulation::{Outcome, Scenario};
-use super::workload::Workload;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::output::{Out, format_size};
 use serde::Serialize;
@@ -13,7 +11,6 @@ use serde::Serialize;
 #[derive(Serialize)]
 pub struct Row {
     saved_rows: bool,
-    mode: u8,
     jobs: u32,
     #[serde(flatten)]
     outcome: Outcome,
@@ -30,45 +27,27 @@ pub fn busy_limit(plan: &Plan<'_>) -> f64 {
     loads.iter().sum::<f64>() / (f64::from(plan.fleet.nodes()) * busiest)
 }
 
-/// Simulates a single job and several jobs, in modes 1 and 2. Jobs start either from the
-/// activations (rows) saved during generation, or from work items that recompute the forward pass.
+/// Simulates a single job and several jobs. Jobs start either from the activations (rows) saved
+/// during generation, or from work items that recompute the forward pass.
 pub fn run(out: &Out, plan: &Plan<'_>) -> Result<Vec<Row>, Failure> {
-    let job = plan.job;
     print_limits(out, plan);
-    let mode_2 = (job.workload.earlier)
-        .is_some_and(SegmentJob::depends_on_mode)
-        .then(|| Workload::new(&job.model, job.workload.input.sequences[0], 2))
-        .transpose()?;
     let mut rows = Vec::new();
     for (saved_rows, start) in [(true, "saved rows"), (false, "forward items")] {
-        let mut outcomes = Vec::new();
-        for (mode, workload) in [(1, Some(&job.workload)), (2, mode_2.as_ref())] {
-            if let Some(workload) = workload {
-                let in_mode = mode_2
-                    .as_ref()
-                    .map_or_else(String::new, |_| format!(", mode {mode}"));
-                out.heading(&format!("From {start}{in_mode}"));
-                outcomes.clear();
-                for jobs in [1, job.args.jobs] {
-                    let mut costs = Costs::new(plan, Bound::Low);
-                    costs.workload = workload;
-                    let scenario = Scenario {
-                        plan,
-                        costs,
-                        saved_rows,
-                        jobs,
-                    };
-                    let outcome = scenario.run()?;
-                    print_outcome(out, plan, jobs, &outcome);
-                    outcomes.push((jobs, outcome));
-                }
-            }
-            rows.extend(outcomes.iter().map(|&(jobs, outcome)| Row {
+        out.heading(&format!("From {start}"));
+        for jobs in [1, plan.job.args.jobs] {
+            let scenario = Scenario {
+                plan,
+                costs: Costs::new(plan, Bound::Low),
                 saved_rows,
-                mode,
+                jobs,
+            };
+            let outcome = scenario.run()?;
+            print_outcome(out, plan, jobs, &outcome);
+            rows.push(Row {
+                saved_rows,
                 jobs,
                 outcome,
-            }));
+            });
         }
     }
     Ok(rows)
@@ -84,15 +63,14 @@ fn print_limits(out: &Out, plan: &Plan<'_>) {
             format_size(plan.generation_traffic_bytes())
         ),
     );
-    let unit = workload.earlier.map_or("group", |_| "segment");
     out.field(
         "limit",
         format_args!(
-            "{:.0} % busy for one job, as a {unit} is not split among nodes",
+            "{:.0} % busy for one job, as a group is not split among nodes",
             100.0 * busy_limit(plan)
         ),
     );
-    if workload.earlier.is_none() && plan.fleet.nodes() as usize > workload.units.len() {
+    if plan.fleet.nodes() as usize > workload.units.len() {
         out.note("there are more nodes than groups; raise --groups to use them for one proof");
     }
 }

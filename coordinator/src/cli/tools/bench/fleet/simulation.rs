@@ -30,10 +30,8 @@ const POLICY: Policy = Policy {
 pub const MAX_JOBS_IN_FLIGHT: u32 = 64;
 const TICK_MS: u64 = 1000;
 const HEARTBEAT_MS: u64 = 10_000;
-/// The messages of one lease, as `bench cluster` measures them.
+/// The messages of one lease, as `obelysk-bench cluster` measures them.
 const LEASE_BYTES: u64 = 700;
-/// Parts of an aggregated step up to this size stay in the coordinator's memory.
-const MAX_TRANSIENT_BYTES: u64 = 1 << 20;
 /// A month of virtual time, after which a run counts as stuck.
 const MAX_TIME_MS: u64 = 30 * 86_400_000;
 
@@ -74,7 +72,7 @@ enum SimulationError {
 
 enum Event {
     Input(Input),
-    /// A job is admitted, and any states that it needs have been uploaded.
+    /// A job is admitted.
     Admitted(JobId),
     /// A node has computed a result of this size, which it now uploads.
     Computed {
@@ -102,10 +100,8 @@ struct Simulation<'a> {
     nodes: BTreeMap<NodeId, Node>,
     /// The digests of the states that generation left on the nodes, and that the coordinator lacks.
     withheld_states: BTreeSet<[u8; 32]>,
-    /// The current aggregated step of each job.
-    aggregated_steps: BTreeMap<JobId, u32>,
-    /// Work items (with their aggregated step) that some node has started.
-    started_items: BTreeSet<(JobId, Work, u32)>,
+    /// Work items that some node has started.
+    started_items: BTreeSet<(JobId, Work)>,
     /// Core-seconds of work items, counting each item only once.
     useful_core_s: f64,
     submitted_jobs: u32,
@@ -141,7 +137,6 @@ fn simulate(scenario: Scenario<'_>) -> Result<Outcome, SimulationError> {
         coordinator: Coordinator::new(plan.fleet.coordinator),
         nodes: BTreeMap::new(),
         withheld_states: BTreeSet::new(),
-        aggregated_steps: BTreeMap::new(),
         started_items: BTreeSet::new(),
         useful_core_s: 0.0,
         submitted_jobs: 0,
@@ -166,9 +161,6 @@ fn simulate(scenario: Scenario<'_>) -> Result<Outcome, SimulationError> {
     }
     for (&node, unit) in placement.iter().zip(0..) {
         simulation.node(node).weights.insert(unit);
-    }
-    if workload.earlier.is_none() {
-        simulation.state.mark_grouped(MODEL_ID);
     }
     simulation.state.place_model(MODEL_ID, placement.clone());
     (0..plan.job.args.in_flight.min(MAX_JOBS_IN_FLIGHT)).for_each(|_| simulation.submit());
@@ -223,12 +215,8 @@ impl Simulation<'_> {
     }
 
     /// Returns a work item's result, which is the same on every node.
-    fn result(&self, job: JobId, work: Work, step: u32) -> BlobRef {
-        blob(
-            job,
-            &format!("{work} {step}"),
-            self.workload.result_bytes(work, step),
-        )
+    fn result(&self, job: JobId, work: Work) -> BlobRef {
+        blob(job, &work.to_string(), self.workload.result_bytes(work))
     }
 
     /// Returns the state after each unit that generation has saved, with the node that has it.
@@ -236,12 +224,7 @@ impl Simulation<'_> {
         let placed = self.placement.iter().zip(0..);
         placed
             .filter(|_| self.scenario.saved_rows)
-            .map(|(&node, unit)| {
-                (
-                    node,
-                    self.result(job, Work::new(WorkKind::Forward, unit), 0),
-                )
-            })
+            .map(|(&node, unit)| (node, self.result(job, Work::new(WorkKind::Forward, unit))))
             .collect()
     }
 
@@ -263,23 +246,15 @@ impl Simulation<'_> {
         let admitted_ms = tasks
             .map(|task| self.coordinator.run(self.now_ms, task))
             .fold(0, u64::max);
-        let mut uploaded_ms = self.now_ms;
         let consumers = &self.placement[1..];
         for ((producer, state), &consumer) in self.saved_states(job).into_iter().zip(consumers) {
-            if self.workload.earlier.is_none() {
-                self.node(producer).receive(state);
-                self.node(consumer).receive(state);
-                self.withheld_states.insert(state.digest);
-            } else {
-                uploaded_ms = self.upload_state(state);
-            }
+            self.node(producer).receive(state);
+            self.node(consumer).receive(state);
+            self.withheld_states.insert(state.digest);
         }
         // The job's message, the request for the states and its answer follow each other.
         let messages_ms = 3 * self.scenario.plan.fleet.coordinator.latency_ms;
-        self.schedule_event(
-            admitted_ms + messages_ms + (uploaded_ms - self.now_ms),
-            Event::Admitted(job),
-        );
+        self.schedule_event(admitted_ms + messages_ms, Event::Admitted(job));
     }
 
     /// Handles the next event.
@@ -343,15 +318,12 @@ impl Simulation<'_> {
                     job,
                     work,
                     epoch,
-                    needs,
                     output,
                     ..
                 } => {
-                    if work.kind != WorkKind::Joint || output.length > MAX_TRANSIENT_BYTES {
-                        self.coordinator.store(output.length);
-                    }
+                    self.coordinator.store(output.length);
                     self.schedule_task(
-                        Task::check(self.workload, work, &needs, output.length),
+                        Task::check(self.workload, work, output.length),
                         Input::CheckResult {
                             job,
                             work,
@@ -364,7 +336,7 @@ impl Simulation<'_> {
                     let commit_bytes = commits.iter().map(|commit| commit.length).sum();
                     let result = Ok(blob(job, "challenge", self.workload.challenge_bytes));
                     self.schedule_task(
-                        Task::challenge(self.workload, commit_bytes),
+                        Task::challenge(commit_bytes),
                         Input::ChallengeDerived {
                             job,
                             commits,
@@ -372,8 +344,12 @@ impl Simulation<'_> {
                         },
                     );
                 }
-                Effect::Finish { job, joint, .. } => {
-                    self.finish_step(job, joint.map(|(step, _)| step))
+                Effect::Finish { job, .. } => {
+                    let result = Ok(blob(job, "proof", self.workload.proof_bytes));
+                    self.schedule_task(
+                        Task::assemble(self.workload),
+                        Input::Finished { job, result },
+                    );
                 }
                 Effect::Publish { job, proof, .. } => {
                     self.nodes.values_mut().for_each(|node| node.forget(job));
@@ -388,28 +364,6 @@ impl Simulation<'_> {
             }
         }
         Ok(())
-    }
-
-    /// Simulates assembling a job's proof, or combining the nodes' parts of the aggregated step
-    /// `finished_step`.
-    fn finish_step(&mut self, job: JobId, finished_step: Option<BlobRef>) {
-        let workload = self.workload;
-        let number = finished_step.and(self.aggregated_steps.get(&job).copied());
-        let join = workload.earlier.and_then(|job| job.join(workload, number));
-        let Some(join) = join else {
-            let result = Ok(blob(job, "proof", workload.proof_bytes));
-            return self.schedule_task(Task::assemble(workload), Input::Finished { job, result });
-        };
-        let next = number.map_or(0, |number| number + 1);
-        self.aggregated_steps.insert(job, next);
-        self.schedule_task(
-            join.task,
-            Input::Joined {
-                job,
-                after: finished_step,
-                step: blob(job, &format!("record {next}"), join.record_bytes),
-            },
-        );
     }
 
     /// Sends a node a lease and the inputs that it lacks, and returns when they have arrived.
@@ -433,10 +387,8 @@ impl Simulation<'_> {
     /// `ready_ms`. The node finishes the item even if it is revoked in the meantime.
     fn compute(&mut self, node: NodeId, epoch: u64, job: JobId, work: Work, ready_ms: u64) {
         let costs = self.scenario.costs;
-        let step = self.aggregated_steps.get(&job).copied();
-        let step = step.filter(|_| work.kind == WorkKind::Joint).unwrap_or(0);
-        let mut core_s = costs.item(work, step);
-        if self.started_items.insert((job, work, step)) {
+        let mut core_s = costs.item(work);
+        if self.started_items.insert((job, work)) {
             self.useful_core_s += core_s;
         }
         let mut begin_ms = ready_ms;
@@ -461,7 +413,7 @@ impl Simulation<'_> {
             epoch,
             permille,
         });
-        let output = self.result(job, work, step);
+        let output = self.result(job, work);
         let done = Input::WorkDone {
             node,
             epoch,

@@ -14,7 +14,7 @@ use std::fmt;
 
 /// The number of nodes that compute each result of a registration, if the fleet has as many.
 const REGISTRATION_REPLICAS: u32 = 2;
-/// `bench transfer` reaches this rate, 3.1 Gbit/s, with one core at each end.
+/// `obelysk-bench transfer` reaches this rate, 3.1 Gbit/s, with one core at each end.
 const ONE_CORE_BYTES_PER_S: f64 = 3.1e9 / 8.0;
 /// Compiling the kernels, as the first `node join` on a machine does.
 const COMPILE_S: f64 = 20.0;

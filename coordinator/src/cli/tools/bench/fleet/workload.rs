@@ -1,33 +1,26 @@
 //! Describes a simulated job: its units of work, and the size of every blob. Sizes come from the
 //! real circuits, encoders and decoders, and need no weights.
 
-use super::earlier_formats::{self, SegmentJob};
 use crate::cli::common::exit::Failure;
 use obelysk_coordinator::core::Work;
+use obelysk_cuda::estimate::layer_times::Size;
 use obelysk_model::validate::internal::{Operation, OperationCounts};
 use obelysk_model::weights::segment_shapes;
 use obelysk_node::engine::WorkKind;
 use obelysk_node::job_bytes::{Challenge, CommitBlob, JobSpec, hidden_to_bytes};
-use obelysk_node::joint_trees::JobChallenge;
 use obelysk_protocol::circuit::{Circuit, PublicInput, Segments, Sequence};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::Digest;
+use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView};
-use obelysk_protocol::verifier::bytes::Reader;
-use obelysk_protocol::verifier::proof::read_claims;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::size::expected_group_bytes;
-use obelysk_protocol::verifier::{Registration, VerifyError};
 use obelysk_shard::hidden_state::state_len;
-use serde::Deserialize;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// More bytes than the claims of any segment have.
-const MAX_CLAIMS_BYTES: usize = 1 << 26;
-
-/// The unit of one lease: a layer group, or in earlier formats a segment.
+/// The unit of one lease: a layer group.
 #[derive(Clone, Default)]
 pub struct Unit {
     pub segments: Range<usize>,
@@ -37,10 +30,8 @@ pub struct Unit {
     /// The hidden state after the unit.
     pub state_bytes: u64,
     commit_bytes: u64,
-    /// A group's piece, or a segment's claims.
+    /// The group's piece of the proof.
     pub prove_bytes: u64,
-    /// A segment's opening, or its answers in an aggregated opening.
-    pub opening_bytes: u64,
     /// The columns of its circuits, on which the time of building and verifying them depends.
     pub columns: f64,
 }
@@ -55,16 +46,6 @@ impl Unit {
     }
 }
 
-/// The quantities that determine the work of one segment.
-#[derive(Clone, Copy, Deserialize)]
-pub struct Size {
-    pub weight_bytes: u64,
-    /// The tokens that are multiplied by the weights.
-    pub rows: u64,
-    /// The committed values.
-    pub values: u64,
-}
-
 /// The embedding, an average layer with all its passes, or the head.
 pub struct Segment {
     pub size: Size,
@@ -74,8 +55,6 @@ pub struct Segment {
 
 /// One job of an int16 decoder.
 pub struct Workload {
-    /// Set if the model has no layer groups.
-    pub earlier: Option<SegmentJob>,
     pub units: Vec<Unit>,
     /// The segments of the registration, which units count too.
     pub segments: usize,
@@ -96,12 +75,13 @@ pub struct Workload {
 
 impl Workload {
     /// Describes the proof of one sequence.
-    pub fn new(model: &Registered, sequence: Sequence, mode: u8) -> Result<Self, Failure> {
+    pub fn new(model: &Registered, sequence: Sequence) -> Result<Self, Failure> {
         let input = PublicInput {
             ids: vec![0; (sequence.prompt + sequence.completion) as usize],
             sequences: vec![sequence],
             output: Vec::new(),
         };
+        let mode = model.default_mode() as u8;
         let statement = LazyStatement::for_registered_suite(model, input, mode)?;
         Self::of_statement(model, &statement)
     }
@@ -120,35 +100,23 @@ impl Workload {
         };
         let rows = input.tokens();
         let passes = model.segments(input).passes();
-        let earlier = SegmentJob::of(model, mode, model.descriptor.layer_count() + 2);
-        if earlier.is_some() && passes > 1 {
-            return Err(Failure::input(format!(
-                "a text of {rows} tokens can be estimated only with two or more layer groups"
-            )));
-        }
         let circuits = AlikeLayers::new(model, statement)?;
         let segments = segment_units(model, &circuits)?;
-        let layout = Registration::from(model).layout(rows);
+        let layout = model.layout(rows);
         // Merging compares the layers of a span. Their circuits are small, so all are built.
         let group_bytes = if layout.spans().any(|span| span.len() > 1) {
             expected_group_bytes(model, statement)?
         } else {
             expected_group_bytes(model, &circuits)?
         };
-        let body_bytes = group_bytes.iter().sum();
-        let (mut units, challenge_bytes): (Vec<Unit>, _) = if let Some(job) = earlier {
-            (
-                earlier_formats::with_openings(segments.clone(), body_bytes),
-                job.challenge_bytes(),
-            )
-        } else {
-            let groups = model.groups();
-            let members = groups.ranges().iter().map(|range| &segments[range.clone()]);
-            let units = members
-                .zip(group_bytes)
-                .map(|(members, bytes)| group_unit(members, bytes));
-            (units.collect(), challenge_bytes(groups.count(), 0))
-        };
+        let body_bytes: u64 = group_bytes.iter().sum();
+        let groups = model.groups();
+        let members = groups.ranges().iter().map(|range| &segments[range.clone()]);
+        let mut units: Vec<Unit> = members
+            .zip(group_bytes)
+            .map(|(members, bytes)| group_unit(members, bytes))
+            .collect();
+        let challenge_bytes = challenge_bytes(groups.count());
         let spec_bytes = spec.encode().len() as u64;
         let operations = OperationCounts::of_segments(model, statement, 0.0)?;
         for unit in &mut units {
@@ -175,7 +143,6 @@ impl Workload {
             .map(|it| it.completion as usize)
             .sum();
         Ok(Self {
-            earlier,
             units,
             segments: segments.len(),
             passes,
@@ -201,16 +168,13 @@ impl Workload {
         &self.units[work.segment as usize]
     }
 
-    /// Returns the size of an item's result. `step` is the number of the job's aggregated step.
-    pub fn result_bytes(&self, work: Work, step: u32) -> u64 {
+    /// Returns the size of an item's result.
+    pub fn result_bytes(&self, work: Work) -> u64 {
         let unit = self.unit(work);
         match work.kind {
             WorkKind::Forward => unit.state_bytes,
             WorkKind::Commit => unit.commit_bytes,
-            WorkKind::Prove => unit.prove_bytes,
-            kind => self
-                .earlier
-                .map_or(0, |job| job.opening_bytes(unit, kind, step)),
+            _ => unit.prove_bytes,
         }
     }
 }
@@ -241,7 +205,6 @@ impl<'a> AlikeLayers<'a> {
             *firsts.entry(kind).or_insert(segment)
         };
         let first_alike: Vec<usize> = (0..=layers.end).map(first_of_kind).collect();
-        let model = Registration::from(model);
         let segments = model.segments(&statement.input);
         let is_first =
             |&index: &usize| first_alike[segments.registered(index)] == segments.registered(index);
@@ -277,7 +240,7 @@ impl StatementView for AlikeLayers<'_> {
     }
 }
 
-/// Returns one unit for each segment of the registration, without its opening.
+/// Returns one unit for each segment of the registration, without its share of the proof.
 fn segment_units(model: &Registered, statement: &AlikeLayers<'_>) -> Result<Vec<Unit>, Failure> {
     let mut firsts: BTreeMap<usize, Unit> = BTreeMap::new();
     for &index in statement.circuits.keys() {
@@ -300,17 +263,11 @@ fn segment_unit(
     index: usize,
 ) -> Result<Unit, Failure> {
     let circuit = statement.circuit(model, index)?;
-    let row_log = model.opening().h as usize;
-    // The circuit alone determines how much the decoder reads.
-    let zeros = vec![0; MAX_CLAIMS_BYTES];
-    let mut reader = Reader::new(&zeros);
-    read_claims(&mut reader, &circuit, row_log)?;
     let commit = CommitBlob {
         root: Digest::default(),
         after: Digest::default(),
         output: Vec::new(),
     };
-    let values_bytes = earlier_formats::values_bytes(model, &circuit);
     let registered = statement.segments.registered(index);
     let shapes = segment_shapes(&model.descriptor, registered);
     let weights: usize = shapes
@@ -322,9 +279,8 @@ fn segment_unit(
         weight_bytes: (weights * model.descriptor.weight_digits()) as u64,
         witness_bytes: circuit.placement().1 * size_of::<M31>() as u64,
         state_bytes: state_bytes(model, statement.input(), index + 1),
-        commit_bytes: (commit.encode().len() + values_bytes) as u64,
-        prove_bytes: (zeros.len() - reader.remaining()) as u64,
-        opening_bytes: 0,
+        commit_bytes: commit.encode().len() as u64,
+        prove_bytes: 0,
         columns: 0.0,
     })
 }
@@ -346,13 +302,12 @@ fn group_unit(members: &[Unit], piece_bytes: u64) -> Unit {
     }
 }
 
-/// Returns the size of a challenge with these numbers of roots and of digests of segments' values.
-pub fn challenge_bytes(roots: usize, value_digests: usize) -> u64 {
+/// Returns the size of a challenge with this number of roots.
+fn challenge_bytes(roots: usize) -> u64 {
     let challenge = Challenge {
         output: Vec::new(),
         roots: vec![Digest::default(); roots],
         seed_nonce: 0,
     };
-    let value_digests = vec![Digest::default(); value_digests];
-    JobChallenge::new(challenge, value_digests).encode().len() as u64
+    challenge.encode().len() as u64
 }

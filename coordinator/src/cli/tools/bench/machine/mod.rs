@@ -9,7 +9,6 @@ mod trial;
 
 use super::fleet::this_machine::{Estimates, Hardware};
 use super::layer_on_gpu::LayerOnGpu;
-use super::layout;
 use super::seeded_model::SeededModel;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
@@ -20,6 +19,7 @@ use agent::AgentArgs;
 use anyhow::anyhow;
 use clap::Args;
 use cluster::LocalMachine;
+use obelysk_coordinator::bench::parse_shape;
 use obelysk_cuda::device::{Device as _, DeviceInfo};
 use obelysk_cuda::estimate::{SampleGroup, SampleSize};
 use obelysk_model::random_model::Shape;
@@ -91,7 +91,7 @@ pub fn run(out: &Out, home: &Home, args: &MachineArgs) -> Result<(), Failure> {
     args.agent.check()?;
     let device: DeviceChoice = args.device.parse().map_err(Failure::input)?;
     if let Some(shape) = &args.shape {
-        layout::parse_shape(shape, args.layers)?;
+        parse_shape(shape, args.layers)?;
     }
     check_writable(&args.out)?;
     let mut report = Report::new(args, &device);
@@ -151,7 +151,7 @@ fn measure(
     };
     report.set_hardware(out, &hardware);
     let (shape_name, estimates) = choose_shape(home, args, &hardware)?;
-    let shape = layout::parse_shape(&shape_name, args.layers)?;
+    let shape = parse_shape(&shape_name, args.layers)?;
     report.set_shape(out, &shape_name, shape.layers);
 
     let mut builder = tempfile::Builder::new();

@@ -8,7 +8,7 @@ use crate::backend::layer::retained::RetainedSteps;
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::Pass;
-use obelysk_protocol::circuit::descriptor::{FeatureMatrix, Latents, LayerParams};
+use obelysk_protocol::circuit::descriptor::{FeatureMatrix, Int16Layer, Latents};
 use obelysk_protocol::circuit::int16::{CARRY_LOW_BITS, FINE_BITS, Mass};
 use std::ops::Range;
 
@@ -72,7 +72,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     /// Runs attention, and returns its rounded output. `normed` has all rows of the text.
     pub(super) fn attention(
         &mut self,
-        spec: &LayerParams<'_>,
+        spec: &Int16Layer,
         pass: &Pass,
         normed: &Cells<D>,
     ) -> Option<Cells<D>> {
@@ -190,7 +190,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     /// Returns the queries of the current rows, and the keys and values of `key_blocks`.
     fn queries_keys_values(
         &mut self,
-        spec: &LayerParams<'_>,
+        spec: &Int16Layer,
         key_blocks: &Range<usize>,
         normed: &Cells<D>,
     ) -> Option<[Cells<D>; 3]> {
@@ -204,7 +204,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             1,
             0,
         )?;
-        let mut q = self.finish_projection("q", &acc.slice(0, len), spec.q_bias)?;
+        let mut q = self.finish_projection("q", &acc.slice(0, len), &spec.q_bias)?;
         let mut keys = self.over(key_blocks);
         let acc = if is_fused {
             acc.slice(len, acc.len - len)
@@ -213,7 +213,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         };
         let len = acc.len / 2;
         let features = &spec.features;
-        let mut k = keys.finish_projection("k", &acc.slice(0, len), spec.k_bias)?;
+        let mut k = keys.finish_projection("k", &acc.slice(0, len), &spec.k_bias)?;
         let mut v = keys.finish_projection("v", &acc.slice(len, len), &features.v_bias)?;
         if let Some(eps) = features.value_norm {
             v = keys.projection_norm("v", model.value_norm_shape(), eps, None, &v)?;

@@ -2,14 +2,14 @@
 
 use super::{Cells, Int16Pass};
 use crate::device::{Arg, Device};
-use obelysk_protocol::circuit::descriptor::{DenseBlock, FeatureMatrix, LayerParams};
+use obelysk_protocol::circuit::descriptor::{DenseBlock, FeatureMatrix, Int16Layer};
 
 impl<D: Device> Int16Pass<'_, '_, D> {
     /// Runs any dense block on `normed`, and returns the accumulators of its sum with the `experts`.
     /// Without such a block, those are the experts' own.
     pub(super) fn sum_with_dense_block(
         &mut self,
-        layer: &LayerParams<'_>,
+        layer: &Int16Layer,
         normed: &Cells<D>,
         experts: Cells<D>,
     ) -> Option<Cells<D>> {
@@ -28,8 +28,8 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             let name = DenseBlock::NAMES[i];
             self.normalise_branch(name, down, block.norms()[i], DenseBlock::GAINS[i], acc)
         };
-        let sum = products(0, spec.down, &dense)?;
-        let other = products(1, layer.down, &experts)?;
+        let sum = products(0, &spec.down, &dense)?;
+        let other = products(1, &layer.down, &experts)?;
         let args = [other.arg(), Arg::U32(0), sum.len_arg(), sum.arg()];
         (self.pass.backend).launch_over("add_cells", sum.len as u64, &args);
         Some(sum)

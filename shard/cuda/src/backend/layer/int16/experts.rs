@@ -8,7 +8,7 @@ use crate::backend::multiply::Routing;
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::TokenBlocks;
-use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, LayerParams};
+use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, Int16Layer};
 use obelysk_protocol::circuit::int16::{MASS_LOG, WEIGHTED_FRACTION_LOG};
 
 // `experts.cu` repeats this constant.
@@ -17,7 +17,7 @@ const _: () = assert!(WEIGHTED_FRACTION_LOG == 4);
 /// The forward pass of a mixture whose routes are known. Its arrays have a row for each route.
 struct Mixture<'m, 'r, 'a, D: Device> {
     layer: &'m mut Int16Pass<'r, 'a, D>,
-    params: &'m LayerParams<'m>,
+    params: &'m Int16Layer,
     spec: Experts,
     routes: &'m Routes<D>,
 }
@@ -27,7 +27,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     /// summed over each row's slots.
     pub(super) fn mixture(
         &mut self,
-        params: &LayerParams<'_>,
+        params: &Int16Layer,
         spec: Experts,
         normed: &Cells<D>,
     ) -> Option<Cells<D>> {

@@ -6,7 +6,7 @@ use super::{Cells, Int16Pass, u64_arg};
 use crate::device::{Arg, Device};
 use obelysk_model::infer::int16::accelerator::{Overflow, RangeMonitor};
 use obelysk_protocol::circuit::Pass;
-use obelysk_protocol::circuit::descriptor::LayerParams;
+use obelysk_protocol::circuit::descriptor::Int16Layer;
 
 /// Number of bits in the low limb of the residual stream after a stream shift.
 const SHIFTED_LOW_BITS: u8 = 16;
@@ -20,7 +20,7 @@ struct Stream<D: Device> {
 impl<D: Device> Int16Pass<'_, '_, D> {
     /// Runs the pass and returns the hidden state after it.
     pub(in super::super) fn layer(&mut self, pass: &Pass) -> Option<Cells<D>> {
-        let spec = self.input.model.layers[self.input.layer].unpack();
+        let spec = &self.input.model.layers[self.input.layer];
         let input = self.input_stream(pass)?;
         let mut own = self.over(&pass.blocks);
         let output = own.apply_layer(&spec, pass, &input)?;
@@ -68,7 +68,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     /// Returns the layer's output for the pass's rows. `input` has all rows of the text.
     fn apply_layer(
         &mut self,
-        spec: &LayerParams<'_>,
+        spec: &Int16Layer,
         pass: &Pass,
         input: &Stream<D>,
     ) -> Option<Stream<D>> {
@@ -90,7 +90,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         }
         if spec.has_feed_forward() {
             let normed = if spec.has_attention() {
-                self.norm("ffn_norm", &x, spec.ffn_norm)?
+                self.norm("ffn_norm", &x, &spec.ffn_norm)?
             } else {
                 self.select_rows(&input.normed)
             };
@@ -111,12 +111,12 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     /// Runs a dense feed-forward block, and returns the accumulators of its down projection.
     pub(super) fn feed_forward(
         &mut self,
-        spec: &LayerParams<'_>,
+        spec: &Int16Layer,
         normed: &Cells<D>,
     ) -> Option<Cells<D>> {
         let len = spec.inner_width(self.input.model) as usize * self.rows();
         let acc = self.multiply_next(1 + usize::from(spec.gated.is_some()), normed, 1, 0)?;
-        let mut inner = self.finish_projection("gate", &acc.slice(0, len), spec.gate_bias)?;
+        let mut inner = self.finish_projection("gate", &acc.slice(0, len), &spec.gate_bias)?;
         inner = self.activate(spec, &inner)?;
         if let Some(shift) = spec.gated {
             let up = self.finish_projection("up", &acc.slice(len, len), &[])?;
@@ -133,8 +133,8 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     }
 
     /// Applies the layer's activation, and flags any value that it clips.
-    pub(super) fn activate(&self, spec: &LayerParams<'_>, gate: &Cells<D>) -> Option<Cells<D>> {
-        let out = self.pass.apply_table(gate, spec.activation)?;
+    pub(super) fn activate(&self, spec: &Int16Layer, gate: &Cells<D>) -> Option<Cells<D>> {
+        let out = self.pass.apply_table(gate, &spec.activation)?;
         if let Some(limit) = RangeMonitor::clipped_activation(spec) {
             let args = [
                 out.arg(),

@@ -2,7 +2,7 @@
 
 use super::{Cells, Int16Pass};
 use crate::device::{Arg, Device};
-use obelysk_protocol::circuit::descriptor::{FeatureMatrix, LayerParams};
+use obelysk_protocol::circuit::descriptor::{FeatureMatrix, Int16Layer};
 
 /// Number of bits in the low limb of a mix that a gate reads.
 const GATED_LOW_BITS: u8 = 8;
@@ -11,7 +11,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     /// Returns the accumulators of the output projection of `mixed`. `normed` has all rows of the text.
     pub(super) fn project_output(
         &mut self,
-        spec: &LayerParams<'_>,
+        spec: &Int16Layer,
         mixed: Cells<D>,
         normed: &Cells<D>,
     ) -> Option<Cells<D>> {

@@ -5,7 +5,7 @@ use crate::device::{Arg, Device};
 use obelysk_model::gains;
 use obelysk_model::infer::int16::accelerator::Overflow;
 use obelysk_protocol::circuit::descriptor::{
-    FeatureMatrix, LayerParams, PostNorm, ResidualProjection,
+    FeatureMatrix, Int16Layer, PostNorm, ResidualProjection,
 };
 
 /// Column suffixes for the residual stream after a branch is added: its three limbs, followed by
@@ -26,13 +26,13 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     /// one.
     pub(super) fn add_branch(
         &mut self,
-        spec: &LayerParams<'_>,
+        spec: &Int16Layer,
         branch: Branch,
         x: &Cells<D>,
         acc: &Cells<D>,
     ) -> Option<Cells<D>> {
         let (name, projection) = match branch {
-            Branch::Attention => ("attn", spec.o),
+            Branch::Attention => ("attn", &spec.o),
             Branch::FeedForward => ("ffn", spec.feed_forward_output()),
         };
         let Some(norms) = spec.features.post_norms else {

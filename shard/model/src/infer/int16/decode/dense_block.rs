@@ -26,7 +26,7 @@ impl ForwardPass<'_> {
         let rows = self.tokens.len();
         let width = self.descriptor.width as usize;
         let dense = self.feed_forward(layer, &spec, &layer.matrices.dense_block(), u);
-        let branches = [(spec.down, dense), (layer.spec.down, experts)];
+        let branches = [(&spec.down, dense), (&layer.spec.down, experts)];
         // Returns one row's products with the gains, indexed by `[channel][limb]`.
         let products = |row: usize, i: usize| {
             let (down, acc) = &branches[i];

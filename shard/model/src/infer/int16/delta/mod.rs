@@ -94,15 +94,15 @@ pub fn norm_of_rows(eps: Vec<u64>, x: &[i32]) -> NormTrace {
 /// Returns the most memory that one sequence's recurrent states take on the CPU.
 #[must_use]
 pub fn sequence_bytes(model: &Int16Model) -> usize {
-    let of_rule = |rule: DeltaRule| {
+    let of_rule = |rule: &DeltaRule| {
         // The open chunk has its projection, its queries and keys, and two limbs of its updates.
         let projected = rule.projected_blocks();
         let open = 3 * DeltaRule::CHUNK * (projected.count << projected.log);
-        (Retention::MAX_STATES * slot_cells(&rule) + open) * size_of::<i16>()
+        (Retention::MAX_STATES * slot_cells(rule) + open) * size_of::<i16>()
     };
     let rules = model
         .layers
         .iter()
-        .filter_map(|layer| layer.features().delta_rule);
+        .filter_map(|layer| layer.features.delta_rule.as_ref());
     rules.map(of_rule).sum()
 }

@@ -16,7 +16,7 @@ impl LayerPass<'_> {
         };
         let dense = self.dense_feed_forward(&spec, &self.matrices.dense_block());
         let zeros = vec![0; self.trace.ffn_norm.u.len()];
-        let branches = [(spec.down, dense), (layer.down, experts)];
+        let branches = [(&spec.down, dense), (&layer.down, experts)];
         let [(dense_norm, mut sum), (experts_norm, products)] = [0, 1].map(|i| {
             let (down, acc) = &branches[i];
             let output = self.add(Overflow::Branch, down, &zeros, acc);

@@ -7,7 +7,7 @@ use super::{norm, products, project, rounded, weight};
 use crate::weights::{LayerMatrices, Matrix};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::{
-    DeltaHead, DeltaRule, FeatureMatrix, Int16Model, LayerParams, NormSpec,
+    DeltaHead, DeltaRule, FeatureMatrix, Int16Layer, Int16Model, NormSpec,
 };
 use obelysk_protocol::circuit::int16::delta::{GateTables, SiluTable, decays, rates, row};
 use std::ops::Range;
@@ -187,7 +187,7 @@ pub(super) fn delta_rule(
 
 /// Fills in the output gate's trace, and returns the gated `values`.
 pub(super) fn output_gate(
-    spec: &LayerParams<'_>,
+    spec: &Int16Layer,
     matrices: &LayerMatrices<'_, Matrix>,
     values: &[i32],
     trace: &mut Int16LayerTrace,

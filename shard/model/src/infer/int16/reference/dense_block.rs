@@ -5,13 +5,13 @@ use super::super::trace::Int16LayerTrace;
 use super::{add, features, feed_forward};
 use crate::biases::Biases;
 use crate::weights::{LayerMatrices, Matrix};
-use obelysk_protocol::circuit::descriptor::{DenseBlock, Int16Model, LayerParams};
+use obelysk_protocol::circuit::descriptor::{DenseBlock, Int16Layer, Int16Model};
 
 /// Runs any dense block on the layer's second norm, and returns the accumulators of its sum with
 /// the `experts`. Without such a block, those are the experts' own.
 pub(super) fn sum_with_experts(
     descriptor: &Int16Model,
-    layer: &LayerParams<'_>,
+    layer: &Int16Layer,
     matrices: &LayerMatrices<'_, Matrix>,
     experts: [Vec<i32>; 2],
     trace: &mut Int16LayerTrace,
@@ -34,8 +34,8 @@ pub(super) fn sum_with_experts(
         let gains = matrices.feature(DenseBlock::GAINS[i]);
         features::post_norm(descriptor, block.norms()[i], gains, output, &zeros)
     };
-    let (first, dense_norm) = normalise(0, spec.down, dense);
-    let (second, experts_norm) = normalise(1, layer.down, experts);
+    let (first, dense_norm) = normalise(0, &spec.down, dense);
+    let (second, experts_norm) = normalise(1, &layer.down, experts);
     feature_trace.block_norms = Some([dense_norm, experts_norm]);
     // The products with the gains add up limb by limb, before anything is rounded.
     [(first.low, second.low), (first.high, second.high)].map(|(a, b)| {

@@ -8,7 +8,7 @@ use super::super::trace::{NormTrace, ResidualAddTrace};
 use super::{add, channel_index, exponential, norm, normaliser, products, rounded, weight};
 use crate::weights::{LayerMatrices, Matrix};
 use obelysk_protocol::circuit::descriptor::{
-    Experts, FeatureMatrix, Int16Model, LayerFeatures, LayerParams, NormSpec, PostNorm,
+    Experts, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, NormSpec, PostNorm,
     SigmoidRouting,
 };
 use obelysk_protocol::circuit::int16::{Mass, SigmoidTable};
@@ -117,7 +117,7 @@ pub(super) fn post_norm(
 /// Runs a mixture of experts on the normalised stream `u`. Also returns the two accumulators of the
 /// down projection.
 pub(super) fn experts(
-    layer: &LayerParams<'_>,
+    layer: &Int16Layer,
     spec: Experts,
     matrices: &LayerMatrices<'_, Matrix>,
     u: &[i16],

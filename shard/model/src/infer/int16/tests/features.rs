@@ -151,7 +151,7 @@ fn inconsistent_features_are_errors() {
             panic!("not an int16 decoder")
         };
         change(&mut features);
-        descriptor.layers[0].set_features(&features);
+        descriptor.layers[0].features = features;
         let token = InputToken { sequence: 0, id: 1 };
         assert!(
             Session::new(descriptor, 1)

@@ -1,0 +1,102 @@
+//! Restarts the stored jobs of models without layer groups, which had items for each segment.
+
+use crate::fact::Fact;
+use crate::job::Job;
+use crate::messages::Effect;
+use crate::state::State;
+use crate::types::JobId;
+
+impl State {
+    /// Starts a job again as one group, unless it is one already, and returns the effects to
+    /// execute. `number` is the job's sequence number in the ledger.
+    pub fn restart_as_one_group(&mut self, id: JobId, number: u64) -> Vec<Effect> {
+        let mut effects = Vec::new();
+        let Some(job) = self.jobs.get(&id).filter(|job| job.segments > 1) else {
+            return effects;
+        };
+        let model = job.model;
+        let spec = job.spec;
+        let position = self.queue.iter().position(|other| *other == id);
+        // Closing revokes the leases, and drops the results that are being checked.
+        self.close_job(id, &mut effects);
+        self.ended_jobs.remove(&id);
+        self.jobs.insert(id, Job::new(id, model, spec, 1));
+        self.queue.insert(position.unwrap_or(self.queue.len()), id);
+        let sizes = self.fleet.segment_peak_bytes.get(&id).into_iter().flatten();
+        let largest = Vec::from_iter(sizes.copied().max());
+        self.fleet.set_job_sizes(id, largest);
+        self.init_worker_set(id);
+        effects.push(Effect::Record(Fact::JobOpened {
+            job: id,
+            number,
+            model,
+            spec,
+            segments: 1,
+        }));
+        effects
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use obelysk_coordinator_consensus::Machine as _;
+    use obelysk_net::engine::WorkKind;
+    use obelysk_net::identity::Id;
+    use obelysk_protocol::wire::BlobRef;
+
+    use super::*;
+    use crate::ledger::{Entry, Ledger, Roster};
+    use crate::types::{Needs, Policy, Work};
+
+    #[test]
+    fn a_job_of_segments_starts_again_once_and_the_ledger_forgets_its_results() {
+        let job = JobId([1; 32]);
+        let blob = BlobRef::of(b"blob");
+        let mut ledger = Ledger::default();
+        let mut roster = Roster::from_ledger(&ledger);
+        let node = roster.get_or_insert(Id([3; 32])).unwrap();
+        let record = |ledger: &mut Ledger, fact: &Fact| {
+            ledger.apply(0, &Entry::from_fact(fact, &roster, 1).unwrap().encode());
+        };
+        let opened = Fact::JobOpened {
+            job,
+            number: 4,
+            model: [7; 32],
+            spec: blob,
+            segments: 3,
+        };
+        record(&mut ledger, &opened);
+        for kind in WorkKind::ALL {
+            let needs = Needs {
+                inputs: Vec::new(),
+                against: None,
+                extra: blob,
+            };
+            let accepted = Fact::Accepted {
+                job,
+                work: Work::new(kind, 0),
+                node,
+                needs,
+                output: blob,
+                core_us: 1,
+                peak_bytes: 1,
+            };
+            record(&mut ledger, &accepted);
+        }
+        let policy = Policy {
+            lease_ms: 1000,
+            away_grace_ms: 500,
+            wait_deadline_ms: 10_000,
+            retry_pause_ms: 1,
+        };
+        let mut state = State::restore(policy, &ledger, &Roster::from_ledger(&ledger), 2);
+        let [Effect::Record(fact)] = &state.restart_as_one_group(job, 4)[..] else {
+            panic!("the restart is recorded")
+        };
+        record(&mut ledger, fact);
+        let open = ledger.open(job).unwrap();
+        assert_eq!((open.segments, open.accepted.len()), (1, 0));
+        assert_eq!(state.jobs[&job].items.len(), WorkKind::OF_GROUP.len());
+        assert_eq!(state.restart_as_one_group(job, 4), []);
+    }
+}
