@@ -4,8 +4,8 @@
 //! timer returns all free memory however busy the process is, and the kernel then clears every page
 //! once more. A thread replaces that timer, and also looks at the CPU time and the available memory.
 
-use obelysk_node::machine::{self, Memory};
-use obelysk_node::usage;
+use obelysk_net::usage;
+use obelysk_runtime::machine::{self, Memory};
 use std::time::Duration;
 
 /// The time between two decisions. It is longer than the pauses between the work items of a job.

@@ -36,8 +36,6 @@ pub mod ledger {
 
 /// Content-addressed blob storage.
 pub mod blobs {
-    /// An alias of [`Lookup`].
-    pub use obelysk_coordinator_blobs::Lookup as Asked;
     pub use obelysk_coordinator_blobs::*;
 }
 

@@ -14,17 +14,18 @@ use crate::core::DEFAULT_PRIORITY;
 use crate::{
     Admissions, Coordinator, CoordinatorError, Handle, JobResult, LocalConfig, SuiteChecker,
 };
+use obelysk_net::service::Dialer;
 use obelysk_net::submit::SubmitError;
-use obelysk_node::group_job::GroupJobSpec;
-use obelysk_node::job_bytes::JobSpec;
-use obelysk_node::service::Dialer;
-use obelysk_node::watch::WatchExt as _;
-use obelysk_node::{ModelFolder, usage};
+use obelysk_net::usage;
+use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::wire::Event;
 use obelysk_runtime::cluster::blocking::Runtime;
 use obelysk_runtime::error::{ClusterError, Error, RequestError};
 use obelysk_runtime::host::Host;
 use obelysk_runtime::models::home::HomeFolder;
+use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_runtime::proving::group_job::GroupJobSpec;
+use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::proving::nodes::Nodes;
 pub use process::GpuOptions;
 use process::{Launcher, NodeKind, NodeProcess, ProductServer};

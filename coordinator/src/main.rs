@@ -55,7 +55,7 @@ fn main() -> std::process::ExitCode {
         PURGE_DELAY_MS
     };
     set_allocator_option(mi_option_purge_delay, purge_delay_ms);
-    obelysk_node::machine::release_memory_with(release_freed_memory);
+    obelysk_runtime::machine::release_memory_with(release_freed_memory);
     cli::main()
 }
 
@@ -121,7 +121,7 @@ fn set_allocator_option(option: mi_option_t, value: c_long) {
 #[expect(unsafe_code, reason = "the allocator's options have no safe interface")]
 fn fit_allocator_to(memory_bytes: usize) {
     let mut large_bytes = memory_bytes / LARGE_ALLOCATION_DIVISOR;
-    if obelysk_node::machine::has_address_space_limit() {
+    if obelysk_runtime::machine::has_address_space_limit() {
         large_bytes = large_bytes.min(LARGE_BYTES_UNDER_LIMIT);
     }
     let limit_kib = c_long::try_from(large_bytes / 1024).unwrap_or(c_long::MAX);

@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use obelysk_node::group_job::GroupJobSpec;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::continued::is_continued;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::proving::group_job::GroupJobSpec;
 use obelysk_sdk::CompressOptions;
 use obelysk_starknet::chain::Network;
 use obelysk_starknet::command::{

@@ -2,13 +2,13 @@
 
 use crate::blobs::BucketLinks;
 use crate::local_cluster::LocalCluster;
-use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_runtime::cluster::blocking::Runtime;
 use obelysk_runtime::extension::{Extension, LinkSigner};
 use obelysk_runtime::host::Host;
 use obelysk_runtime::models::home::HomeFolder;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::proving::nodes::Nodes;
 #[cfg(feature = "starknet")]
 use obelysk_runtime::register::CHAIN_RATE;

@@ -5,15 +5,18 @@ use obelysk_coordinator::SuiteChecker;
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::decoder::generate;
 use obelysk_model::toy::{self, DecoderToy};
-use obelysk_node::engine::{
+use obelysk_net::engine::{
     CheckError, Checker as _, Engine as _, EngineError, WorkKind, WorkRequest,
 };
-use obelysk_node::job_bytes::JobSpec;
-use obelysk_node::{ModelFolder, NodeSuite, SuiteEngine, local_prover};
+use obelysk_node::SuiteEngine;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::transcript::HashSuite as _;
 use obelysk_protocol::verifier::proof::MODE_FORKED;
 use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_runtime::NodeSuite;
+use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_runtime::proving::job_bytes::JobSpec;
+use obelysk_runtime::proving::local_prover;
 use obelysk_shard::registration::Codewords;
 use tempfile::TempDir;
 

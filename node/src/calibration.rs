@@ -3,14 +3,14 @@
 //! results) as any other model. It is registered for speed, not for security, so its proofs
 //! guarantee nothing and jobs on it are refused.
 
-use crate::job_bytes::JobSpec;
-use crate::model_folder::{ModelFolder, REGISTERED_FILE};
-use crate::{NodeBackend, NodeSuite};
 use obelysk_model::IntegerModel;
 use obelysk_model::toy::{self, Prng, Shape};
 use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::proof::MODE_AGGREGATED;
 use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_runtime::models::model_folder::{ModelFolder, REGISTERED_FILE};
+use obelysk_runtime::proving::job_bytes::JobSpec;
+use obelysk_runtime::{NodeBackend, NodeSuite};
 use obelysk_shard::registration::register_groups;
 use std::path::{Path, PathBuf};
 
@@ -52,7 +52,7 @@ pub fn model() -> IntegerModel {
 
 /// Returns whether `folder` holds the calibration model.
 #[must_use]
-pub fn is_calibration_model(folder: &ModelFolder) -> bool {
+pub(crate) fn is_calibration_model(folder: &ModelFolder) -> bool {
     folder.registered.descriptor == model().descriptor
 }
 
@@ -146,8 +146,8 @@ fn save_and_register(folder: &Path) -> Result<(), Box<dyn std::error::Error>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::{Engine as _, WorkKind, WorkRequest};
     use crate::prover_engine::ProverEngine;
+    use obelysk_net::engine::{Engine as _, WorkKind, WorkRequest};
 
     #[test]
     fn the_model_is_created_once_and_runs_work_items() {

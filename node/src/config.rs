@@ -8,9 +8,9 @@ use obelysk_net::identity::{IdentityError, MachineSecret, NodeKey, Token};
 use serde::Deserialize;
 
 use crate::device::DeviceChoice;
-use crate::error::NodeError;
 use crate::preempt::Cloud;
 use crate::resources::UNLIMITED;
+use obelysk_net::error::NodeError;
 
 /// The device that stands for the machine's usable GPUs, or its CPU if there are none.
 pub const AUTO_DEVICE: &str = "auto";

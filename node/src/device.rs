@@ -15,15 +15,16 @@ mod generation;
 #[cfg(test)]
 mod group_tests;
 
-use crate::engine::{Engine, EngineError, WorkOutput, WorkRequest};
-use crate::model_folder::ModelFolder;
+use crate::calibration;
 use crate::prover_engine::{CacheLimits, ProverEngine};
-use crate::{NodeBackend, calibration};
 use obelysk_cuda::gpu::Gpu;
 use obelysk_cuda::{CudaBackend, Device, DeviceError, attempt, is_responsive};
+use obelysk_net::engine::{Engine, EngineError, WorkOutput, WorkRequest};
 use obelysk_net::service::devices::ProvingFallback;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::wire::PERMILLE;
+use obelysk_runtime::NodeBackend;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_shard::local;
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -39,7 +40,7 @@ const GPU_LOST_MESSAGE: &str =
     "the GPU was lost: restart the node, and check its log for the driver's error";
 
 /// A node's proving engine on its selected device.
-pub enum DeviceEngine<S: HashSuite, D: Device = Gpu> {
+pub(crate) enum DeviceEngine<S: HashSuite, D: Device = Gpu> {
     /// Computes on the CPU only.
     Cpu(Box<ProverEngine<S, NodeBackend>>),
     /// Computes on a GPU, with the CPU as its fallback.
@@ -50,7 +51,8 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     /// Creates an engine for these models, on `device` if there is one. With `gpu_only`, items that
     /// fail on the GPU are not rerun on the CPU.
     #[must_use]
-    pub fn new(
+    #[cfg(test)]
+    pub(crate) fn new(
         device: Option<D>,
         gpu_only: bool,
         folders: Vec<ModelFolder>,
@@ -67,7 +69,8 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     /// Like [`Self::new`], with limits for all caches in host memory. Caches on a device are sized
     /// from the device's memory.
     #[must_use]
-    pub fn with_limits(
+    #[cfg(test)]
+    pub(crate) fn with_limits(
         device: Option<D>,
         gpu_only: bool,
         folders: Vec<ModelFolder>,
@@ -78,7 +81,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
 
     /// Like [`Self::with_limits`], on a backend that may be a group of GPUs.
     #[must_use]
-    pub fn on_backend(
+    pub(crate) fn on_backend(
         backend: Option<CudaBackend<D>>,
         gpu_only: bool,
         folders: Vec<ModelFolder>,
@@ -109,7 +112,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     /// Proves a full calibration job (the small trial that measures a node's speed) on the GPU
     /// before any is timed, because kernels are compiled on first use. Afterwards, kernels are
     /// compiled in the background, as waiting for them would stall work for longer than a lease.
-    pub fn warm_up(&self, calibration: Option<&ModelFolder>) {
+    pub(crate) fn warm_up(&self, calibration: Option<&ModelFolder>) {
         let Self::Card(engine) = self else { return };
         let backend = engine.gpu.backend();
         let prove = |folder: &ModelFolder| {
@@ -130,7 +133,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     /// Returns an engine for another hash suite, without any models, that shares this engine's
     /// device and value caches.
     #[must_use]
-    pub fn for_suite<T: HashSuite>(&self) -> DeviceEngine<T, D> {
+    pub(crate) fn for_suite<T: HashSuite>(&self) -> DeviceEngine<T, D> {
         match self {
             Self::Cpu(engine) => DeviceEngine::Cpu(Box::new(engine.for_suite())),
             Self::Card(engine) => DeviceEngine::Card(Box::new(engine.for_suite())),
@@ -138,7 +141,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     }
 
     /// Adds a model to the engine.
-    pub fn adopt(&self, folder: ModelFolder) {
+    pub(crate) fn adopt(&self, folder: ModelFolder) {
         match self {
             Self::Cpu(engine) => engine.adopt(folder),
             Self::Card(engine) => {
@@ -151,7 +154,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
 
 impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     /// Closes all open files of this segment.
-    pub fn forget_segment(&self, model: &[u8; 32], segment: u32) {
+    pub(crate) fn forget_segment(&self, model: &[u8; 32], segment: u32) {
         match self {
             Self::Cpu(engine) => engine.forget_segment(model, segment),
             Self::Card(engine) => {
@@ -193,7 +196,7 @@ impl<S: HashSuite, D: Device> Engine for DeviceEngine<S, D> {
 }
 
 /// An engine that runs items on a GPU and falls back to the CPU.
-pub struct GpuEngine<S: HashSuite, D: Device> {
+pub(crate) struct GpuEngine<S: HashSuite, D: Device> {
     gpu: ProverEngine<S, CudaBackend<D>>,
     cpu: ProverEngine<S, NodeBackend>,
     /// Number of consecutive items that failed on the GPU, not counting out-of-memory errors.
@@ -395,7 +398,8 @@ impl<'a> MonotonicProgress<'a> {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::{NodeSuite, WorkKind};
+    use obelysk_net::engine::WorkKind;
+    use obelysk_runtime::NodeSuite;
     use obelysk_test_gpu::host::Host;
     use std::cell::RefCell;
     use std::path::Path;

@@ -1,13 +1,13 @@
 //! Estimates the memory of a layer group's work items. A node streams a group, so it needs little
 //! more than for the group's largest span.
 
-use crate::group_job::GroupJobSpec;
 use obelysk_model::cuts::{LinkModel, LinkSize};
 use obelysk_model::validate::{DEFAULT_RATE, ResourceEstimate};
 use obelysk_protocol::circuit::continued::{layers_with_state, state_cells};
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::verifier::groups::Group;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::proving::group_job::GroupJobSpec;
 use std::ops::Range;
 
 /// Bytes per committed value: the value, and the data that it is computed from.

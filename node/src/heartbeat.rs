@@ -13,7 +13,7 @@ use std::time::Duration;
 /// Several beats may be missed or delayed before a lease ends.
 const BEATS_PER_LEASE: u32 = 6;
 /// The interval used when the lease period is unknown. It suits leases of 30 s or more.
-pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const DEFAULT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the time between heartbeats for this lease period. A zero period means that it is
 /// unknown.
@@ -116,7 +116,11 @@ impl<'a> Heartbeat<'a> {
     }
 
     /// Awaits `work` while sending heartbeats. The work must tick the meter itself.
-    pub async fn during_async<T>(&self, interval: Duration, work: impl Future<Output = T>) -> T {
+    pub(crate) async fn during_async<T>(
+        &self,
+        interval: Duration,
+        work: impl Future<Output = T>,
+    ) -> T {
         tokio::pin!(work);
         loop {
             match tokio::time::timeout(interval, &mut work).await {

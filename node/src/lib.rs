@@ -26,28 +26,7 @@ pub mod suites;
 pub mod worker;
 
 pub use config::NodeSettings;
-pub use device::{DeviceChoice, DeviceEngine};
-pub use model_folder::{ModelFolder, ModelFolderError};
-pub use obelysk_net::engine::{
-    CheckError, Checker, Engine, EngineError, Trial, Verdict, WorkKind, WorkOutput, WorkRequest,
-};
-pub use obelysk_net::error::NodeError;
-pub use obelysk_net::identity::{IdentityStore, Token};
-pub use obelysk_net::{
-    CoordinatorAddress, address, engine, error, identity, models, scrape, trace, traffic,
-    transport, usage,
-};
-pub use obelysk_net::{backoff, service, watch};
-pub use obelysk_runtime::compression::plan::plan as plan_compression;
-#[doc(inline)]
-pub use obelysk_runtime::models::model_folder;
-#[doc(inline)]
-pub use obelysk_runtime::proving::{admission, hidden, job_bytes, local_prover};
-pub use obelysk_runtime::proving::{estimate, group_job};
-#[doc(inline)]
-pub use obelysk_runtime::register::encoder::Encoder;
-#[doc(inline)]
-pub use obelysk_runtime::{NodeBackend, NodeSuite, machine};
+pub use device::DeviceChoice;
 pub use process::ProcessMember;
 pub use prover_engine::{CacheLimits, ProverEngine};
 pub use stages::StageHost;

@@ -16,9 +16,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
-use crate::engine::{EngineError, WorkOutput};
-use crate::traffic::{Traffic, frames};
-use crate::usage;
+use obelysk_net::engine::{EngineError, WorkOutput};
+use obelysk_net::traffic::{Traffic, frames};
+use obelysk_net::usage;
 
 /// A single low-cardinality label.
 type Label = [(&'static str, &'static str); 1];
@@ -38,7 +38,7 @@ pub(crate) fn record_pass(time: PassTime) {
 
 /// The counters and gauges of one node process.
 #[derive(Debug)]
-pub struct NodeMetrics {
+pub(crate) struct NodeMetrics {
     registry: Registry,
     items: Family<Labels, Counter>,
     /// CPU time of finished work items, by kind.
@@ -194,12 +194,12 @@ impl Default for NodeMetrics {
 impl NodeMetrics {
     /// Creates metrics with all values at zero.
     #[must_use]
-    pub fn new() -> Arc<Self> {
+    pub(crate) fn new() -> Arc<Self> {
         Arc::default()
     }
 
     /// Runs a work item and records its outcome and duration.
-    pub fn measure_item(
+    pub(crate) fn measure_item(
         &self,
         kind: WorkKind,
         run: impl FnOnce() -> Result<WorkOutput, EngineError>,
@@ -240,18 +240,18 @@ impl NodeMetrics {
     }
 
     /// Records that a session with a coordinator began.
-    pub fn record_connected(&self) {
+    pub(crate) fn record_connected(&self) {
         self.connected.set(1);
         self.connections.inc();
     }
 
     /// Records that the session ended.
-    pub fn record_disconnected(&self) {
+    pub(crate) fn record_disconnected(&self) {
         self.connected.set(0);
     }
 
     /// Records the expiry of the current certificate, in seconds since 1970.
-    pub fn set_certificate_expiry(&self, unix_s: u64) {
+    pub(crate) fn set_certificate_expiry(&self, unix_s: u64) {
         self.certificate_expiry
             .set(i64::try_from(unix_s).unwrap_or(i64::MAX));
     }
@@ -276,7 +276,7 @@ impl NodeMetrics {
 
     /// Renders all metrics in the OpenMetrics text format.
     #[must_use]
-    pub fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         let total = self.traffic.total();
         for (direction, bytes) in [("received", total.received), ("sent", total.sent)] {
             advance_to(

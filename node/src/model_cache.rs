@@ -34,21 +34,23 @@ use obelysk_protocol::wire::{BlobRef, ModelEntry, PERMILLE};
 use obelysk_shard::registration::Codewords;
 use quinn::Connection;
 
-use crate::Encoder;
-use crate::error::TransportError;
 use crate::heartbeat::{DEFAULT_INTERVAL, Heartbeat};
-use crate::machine::DiskBudget;
-use crate::model_folder::ModelFolder;
-use crate::models::{MAX_MANIFEST_BYTES, ModelFile, ModelManifest, published_models};
-use crate::trace::hex;
-use crate::transport::{BucketClient, CompleteBlob, PartialBlobs, ProgressCallback, fetch_part};
 use files::{
     CachedModel, create_private_folder, disk_error, file_matches, folder_name, invalid_model,
     model_folders, remove_if_invalid, remove_temporary_files, shared_file_bytes, write_atomically,
 };
 pub use merge::merge_cache;
+use obelysk_net::error::TransportError;
+use obelysk_net::models::{MAX_MANIFEST_BYTES, ModelFile, ModelManifest, published_models};
+use obelysk_net::trace::hex;
+use obelysk_net::transport::{
+    BucketClient, CompleteBlob, PartialBlobs, ProgressCallback, fetch_part,
+};
+use obelysk_runtime::machine::DiskBudget;
+use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_runtime::register::encoder::Encoder;
 use obstacles::Setback;
-pub use pins::PinnedSegment;
+pub(crate) use pins::PinnedSegment;
 use sources::FailedSources;
 use space::Reservations;
 pub(crate) use space::space_for_codewords;
@@ -142,7 +144,7 @@ struct Shared {
 }
 
 /// One node's access to a size-limited disk cache of models downloaded from the coordinator.
-pub struct ModelCache {
+pub(crate) struct ModelCache {
     storage: Arc<dyn ModelStorage>,
     shared: Arc<Shared>,
     /// Selects which codewords (weights under the commitment's error-correcting code) are stored.
@@ -158,19 +160,7 @@ pub struct ModelCache {
 }
 
 impl ModelCache {
-    /// Opens the cache and adopts the models left by earlier runs, except the `known_models`, which
-    /// the node already has from another source. Blocking.
-    ///
-    /// # Errors
-    /// [`TransportError::Disk`] if the folder for partial downloads cannot be opened.
-    pub fn open(
-        storage: Arc<dyn ModelStorage>,
-        known_models: &[[u8; 32]],
-    ) -> Result<Arc<Self>, TransportError> {
-        Self::open_shared(vec![storage], known_models).map(|mut caches| caches.remove(0))
-    }
-
-    /// Like [`Self::open`], for nodes whose storages have the same folder and limit. Returns each
+    /// Opens the cache of nodes whose storages have the same folder and limit. Returns each
     /// node's access.
     pub(crate) fn open_shared(
         storages: Vec<Arc<dyn ModelStorage>>,
@@ -284,7 +274,7 @@ impl ModelCache {
     /// # Errors
     /// [`TransportError`] if the connection fails. An unusable model is logged and does not block
     /// the others; partial downloads are resumed on the next call.
-    pub async fn sync_models(
+    pub(crate) async fn sync_models(
         &self,
         connection: &Connection,
         known_models: &[[u8; 32]],
@@ -404,7 +394,7 @@ impl ModelCache {
     /// [`TransportError::Model`] if the weights do not match the registration;
     /// [`TransportError::Unwanted`] if `progress` cancels it. A partial download is resumed on the
     /// next call.
-    pub async fn acquire(
+    pub(crate) async fn acquire(
         self: &Arc<Self>,
         connection: &Connection,
         key: ([u8; 32], u32),

@@ -11,8 +11,8 @@ use obelysk_shard::registration::RegisterError;
 use quinn::Connection;
 use tokio::sync::Notify;
 
-use crate::machine::memory;
-use crate::transport::CLOSE_DONE;
+use obelysk_net::transport::CLOSE_DONE;
+use obelysk_runtime::machine::memory;
 
 /// Time for which the failing thread waits, so that the reason reaches the coordinator.
 const REPORT_TIME: Duration = Duration::from_secs(1);

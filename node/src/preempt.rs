@@ -17,7 +17,7 @@ use cloud::MetadataService;
 pub const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Time limit for one run of the hook. After that, its process is killed and the run counts as no
 /// notice.
-pub const HOOK_TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const HOOK_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The places in which a node looks for a notice.
 pub(crate) struct Notices {
@@ -75,7 +75,7 @@ impl Notices {
 }
 
 /// Runs the hook once, and returns whether it signals a preemption.
-pub async fn run_hook(hook: &str, timeout: Duration) -> bool {
+pub(crate) async fn run_hook(hook: &str, timeout: Duration) -> bool {
     let mut command = Command::new("/bin/sh");
     command
         .arg("-c")

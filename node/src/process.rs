@@ -4,11 +4,11 @@
 use std::sync::{Arc, Mutex};
 
 use crate::config::NodeSettings;
-use crate::error::NodeError;
 use crate::model_cache::{ModelCache, ModelStorage};
 use crate::stages::{StageHost, StageNode};
 use crate::worker::Activity;
 use crate::worker::cache::BlobCache;
+use obelysk_net::error::NodeError;
 
 /// One node's settings, and its access to what the nodes of its process share.
 pub struct ProcessMember {

@@ -1,5 +1,5 @@
 //! The [`Engine`] that proves. It holds the loaded models and the caches, and passes each work item
-//! to `groups`. Inputs and results are encoded as in [`crate::job_bytes`].
+//! to `groups`. Inputs and results are encoded as in [`obelysk_runtime::proving::job_bytes`].
 //!
 //! Every work item is self-contained. Committed values are cached until they are proved, so the
 //! node that committed to a layer group can prove it without committing again. Values that were
@@ -19,10 +19,6 @@ mod ungrouped;
 pub use limits::largest_item_for_size;
 pub use limits::{CacheLimits, largest_item_of};
 
-use crate::engine::{Engine, EngineError, WorkOutput, WorkRequest};
-use crate::local_prover::TILE_MEMORY_DIVISOR;
-use crate::model_folder::ModelFolder;
-use crate::usage;
 use gpu_memory::{GroupWeights, MAX_RECENT_GROUPS};
 use group_cache::GroupCache;
 use limits::{EffectiveLimits, WitnessBudget};
@@ -32,9 +28,13 @@ use obelysk_cuda::budget::GroupMemory;
 use obelysk_model::bounded_cache::BoundedCache;
 use obelysk_model::machine::CacheMemory;
 use obelysk_model::validate::internal::ProofSize;
+use obelysk_net::engine::{Engine, EngineError, WorkOutput, WorkRequest};
+use obelysk_net::usage;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_runtime::inference::products::attach_for_node;
+use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_runtime::proving::local_prover::TILE_MEMORY_DIVISOR;
 use obelysk_shard::job::{Backend, LoadedModel};
 use state_cache::StateCache;
 use std::collections::BTreeMap;
@@ -137,7 +137,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     /// Returns an engine for another hash suite, without any models, that shares this engine's
     /// backend and value caches.
     #[must_use]
-    pub fn for_suite<T: HashSuite>(&self) -> ProverEngine<T, B> {
+    pub(crate) fn for_suite<T: HashSuite>(&self) -> ProverEngine<T, B> {
         ProverEngine {
             hidden_backend: self.hidden_backend.clone(),
             shared_gpus: self.shared_gpus.clone(),
@@ -176,7 +176,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     /// Divides `bytes` of device memory: a third for committed values, and a quarter for weight
     /// tiles. The rest is for the running item.
     #[must_use]
-    pub fn with_device_memory(mut self, bytes: usize) -> Self {
+    pub(crate) fn with_device_memory(mut self, bytes: usize) -> Self {
         self.limits = self
             .limits
             .with_committed_bytes(bytes / COMMITTED_MEMORY_DIVISOR);
@@ -186,7 +186,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     }
 
     /// Drops all values cached in the backend's memory. They are recomputed when needed.
-    pub fn forget_values(&self) {
+    pub(crate) fn forget_values(&self) {
         self.caches.groups.clear();
         self.caches.pieces.clear();
         self.loaded_models
@@ -205,7 +205,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     }
 
     /// Drops all cached data, including loaded models.
-    pub fn forget_all(&self) {
+    pub(crate) fn forget_all(&self) {
         self.forget_values();
         self.caches.states.clear();
         self.folders().values().for_each(forget_products);

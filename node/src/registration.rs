@@ -29,12 +29,12 @@ use obelysk_runtime::register::GroupDigests;
 use obelysk_shard::registration::{Codewords, Committer, GroupWeights, RegisterError};
 use serde::de::DeserializeOwned;
 
-use crate::Encoder;
+use obelysk_runtime::register::encoder::Encoder;
 use source_cache::SourceCache;
 
 // Every step releases freed memory, or the allocator would accumulate the steps' peaks.
-pub(crate) use crate::machine::release_memory;
-pub use crate::machine::release_memory_with;
+pub(crate) use obelysk_runtime::machine::release_memory;
+pub use obelysk_runtime::machine::release_memory_with;
 
 /// Computes tasks, and caches the data that consecutive tasks share.
 pub(crate) struct Executor {

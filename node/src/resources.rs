@@ -17,8 +17,8 @@ use obelysk_shard::prover::group_tree::GroupTree;
 use obelysk_shard::registration::Codewords;
 
 use crate::group_memory::largest_item_bytes;
-use crate::machine::MemoryBudget;
 use crate::model_cache::ungrouped::committed_file_bytes;
+use obelysk_runtime::machine::MemoryBudget;
 
 /// The default of `fetch_models_bytes`, with which only the disk limits the model cache.
 pub const UNLIMITED: u64 = u64::MAX;

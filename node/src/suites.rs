@@ -1,17 +1,18 @@
 //! An engine for registered models of all hash suites. The suite is determined by the model's
 //! registration alone, so a work item cannot request another.
 
+use crate::calibration;
 use crate::device::DeviceEngine;
-use crate::engine::{Engine, EngineError, WorkOutput, WorkRequest};
-use crate::model_folder::ModelFolder;
 use crate::prover_engine::CacheLimits;
-use crate::{Encoder, calibration};
 use obelysk_cuda::generation::GenerationGpu;
 use obelysk_cuda::gpu::Gpu;
 use obelysk_cuda::{CudaBackend, Device, ResidentModels};
+use obelysk_net::engine::{Engine, EngineError, WorkOutput, WorkRequest};
 use obelysk_net::service::devices::ProvingFallback;
 use obelysk_net::service::gpu::GpuReport;
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
+use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_runtime::register::encoder::Encoder;
 use std::sync::Arc;
 
 /// Holds one engine per hash suite, all on the same device.
@@ -107,7 +108,7 @@ impl SuiteEngine {
 
     /// Like [`Self::shared`], with limits for all caches.
     #[must_use]
-    pub fn shared_with_limits(
+    pub(crate) fn shared_with_limits(
         gpu: Option<Gpu>,
         gpu_only: bool,
         folders: Vec<ModelFolder>,

@@ -189,7 +189,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     ///
     /// # Errors
     /// As for [`Self::forward_with_keys`].
-    pub fn forward_segment(
+    pub(crate) fn forward_segment(
         &self,
         public_input: &PublicInput,
         segment: usize,
@@ -230,7 +230,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     ///
     /// # Errors
     /// As for [`Self::commit_with_keys`].
-    pub fn commit_witness<S: HashSuite>(
+    pub(crate) fn commit_witness<S: HashSuite>(
         &self,
         public_input: &PublicInput,
         segment: usize,

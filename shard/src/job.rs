@@ -22,10 +22,7 @@ mod span;
 mod values;
 mod weight_oracle;
 
-pub use crate::ungrouped::segment::{
-    answer_queries, commit, commit_with_callback, open_claims, open_with_seeds, prove,
-    prove_with_seeds, reduce_claims, reduce_with_seeds,
-};
+pub use crate::ungrouped::segment::{commit, open_claims, prove};
 pub use committed::{CachedSegment, Committed};
 pub(crate) use early_start::{EarlyStart, start_early};
 pub(crate) use link::JobInput;
@@ -289,7 +286,7 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
     }
 
     /// Evicts the weight tiles of a span with these segments of the registration.
-    pub fn evict_span(&self, segments: Range<usize>) {
+    pub(crate) fn evict_span(&self, segments: Range<usize>) {
         self.oracles.remove(&segments);
     }
 

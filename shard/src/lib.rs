@@ -21,7 +21,6 @@
 pub mod ceilings;
 pub mod codeword_cache;
 pub mod continued;
-pub mod element_bytes;
 pub mod group;
 pub mod hidden_state;
 pub mod hiding;

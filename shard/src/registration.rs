@@ -14,9 +14,9 @@ mod groups;
 pub use crate::ungrouped::separate_trees::{
     committed_bytes, committed_bytes_of, register, register_with_codewords,
 };
+pub(crate) use crate::ungrouped::single_tree::open_weight_tree;
 pub use crate::ungrouped::single_tree::{
-    JointRegistrar, WEIGHT_TREE_FILE, open_weight_tree, register_joint, weight_tree_bytes,
-    weight_tree_path,
+    JointRegistrar, WEIGHT_TREE_FILE, register_joint, weight_tree_bytes, weight_tree_path,
 };
 pub(crate) use encoder::OracleFile;
 pub use encoder::{EncodeTask, WeightEncoder};

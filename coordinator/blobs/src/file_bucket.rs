@@ -66,7 +66,7 @@ impl FileBucket {
     ///
     /// # Errors
     /// Same as [`Self::get`].
-    pub async fn get_bounded(
+    pub(crate) async fn get_bounded(
         &self,
         name: &str,
         max_bytes: u64,

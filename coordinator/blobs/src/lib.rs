@@ -50,7 +50,6 @@ use location::{key_of, parse_key};
 use memory::MemoryStore;
 use objects::{Fault, ObjectBackend};
 pub use replication::{Lookup, PeerFuture, PeerStores};
-pub use serve::StoredBlobSource;
 use size::StoreSize;
 
 /// Size of one read from a large blob. It spans several chunks to amortise the object store's

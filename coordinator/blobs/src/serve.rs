@@ -15,7 +15,7 @@ const MAX_BUFFERED_BYTES: u64 = 4 << 20;
 
 /// A [`BlobSource`] that reads a blob from the store and verifies it chunk by chunk.
 #[derive(Debug)]
-pub struct StoredBlobSource {
+pub(crate) struct StoredBlobSource {
     blobs: Blobs,
     /// The digests of the blob's chunks.
     outline: Arc<Outline>,

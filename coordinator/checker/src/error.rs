@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use obelysk_node::engine::{CheckError, Verdict};
+use obelysk_net::engine::{CheckError, Verdict};
 
 pub(super) fn spec_error<T>(error: impl Display) -> Result<T, CheckError> {
     Err(CheckError::Spec(error.to_string()))

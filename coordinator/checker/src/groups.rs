@@ -5,15 +5,10 @@
 use std::sync::Arc;
 
 use obelysk_model::bounded_cache::Key;
-use obelysk_node::admission::admit_group_job;
-use obelysk_node::engine::estimate::ItemEstimates;
-use obelysk_node::engine::links::LinkStates;
-use obelysk_node::engine::{CheckError, GroupChecker, GroupWork, Piece, Verdict};
-use obelysk_node::estimate::estimate_groups;
-use obelysk_node::group_job::{GroupChallenge, GroupCommit};
+use obelysk_net::engine::estimate::ItemEstimates;
+use obelysk_net::engine::links::LinkStates;
+use obelysk_net::engine::{CheckError, GroupChecker, GroupWork, Piece, Verdict};
 use obelysk_node::group_memory;
-use obelysk_node::hidden::GroupShare;
-use obelysk_node::job_bytes::{JobBytesError, OpenJob};
 use obelysk_node::prover_engine::largest_item_of;
 use obelysk_protocol::circuit::continued::layers_with_state;
 use obelysk_protocol::field::QM31;
@@ -25,6 +20,11 @@ use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::size::largest_group_bytes;
 use obelysk_protocol::verifier::{VerifyError, soundness, text};
+use obelysk_runtime::proving::admission::admit_group_job;
+use obelysk_runtime::proving::estimate::estimate_groups;
+use obelysk_runtime::proving::group_job::{GroupChallenge, GroupCommit};
+use obelysk_runtime::proving::hidden::GroupShare;
+use obelysk_runtime::proving::job_bytes::{JobBytesError, OpenJob};
 use obelysk_shard::hidden_state;
 use obelysk_shard::job::Backend;
 

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use obelysk_model::bounded_cache::Key;
-use obelysk_node::engine::Verdict;
-use obelysk_node::group_job::GroupJobSpec;
-use obelysk_node::job_bytes::{hidden_from_bytes, strip_salt};
+use obelysk_net::engine::Verdict;
 use obelysk_protocol::circuit::Segments;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::proving::group_job::GroupJobSpec;
+use obelysk_runtime::proving::job_bytes::{hidden_from_bytes, strip_salt};
 use obelysk_shard::hidden_state;
 
 use crate::error::reject;

@@ -14,7 +14,7 @@ mod permit;
 mod suites;
 mod ungrouped;
 
-pub use obelysk_node::admission::{admit, admit_registered};
+pub use obelysk_runtime::proving::admission::{admit, admit_registered};
 pub use suites::SuiteChecker;
 
 use std::collections::BTreeMap;
@@ -22,15 +22,15 @@ use std::marker::PhantomData;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use obelysk_model::bounded_cache::BoundedCache;
-use obelysk_node::engine::CheckError;
-use obelysk_node::group_job::{GroupChallenge, GroupJobSpec};
-use obelysk_node::job_bytes::{Challenge, OpenJob};
+use obelysk_net::engine::CheckError;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::continued::check_model;
 use obelysk_protocol::verifier::groups::VerifiedGroup;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::text::TextOpening;
 use obelysk_protocol::verifier::{VerifierCache, VerifyError};
+use obelysk_runtime::proving::group_job::{GroupChallenge, GroupJobSpec};
+use obelysk_runtime::proving::job_bytes::{Challenge, OpenJob};
 use obelysk_shard::job::Backend;
 use obelysk_shard::local::draw_seed;
 

@@ -2,13 +2,13 @@
 
 use std::sync::{Arc, PoisonError};
 
+use obelysk_net::engine::{CheckError, Checker, GroupChecker, Trial};
+use obelysk_net::service::task_jobs::CompressionPlan;
 use obelysk_node::calibration;
-use obelysk_node::engine::{CheckError, Checker, GroupChecker, Trial};
-use obelysk_node::job_bytes::{JobSpec, Permit};
-use obelysk_node::service::task_jobs::CompressionPlan;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::proving::job_bytes::{JobSpec, Permit};
 use obelysk_shard::job::Backend;
 
 use crate::ProofChecker;
@@ -17,7 +17,7 @@ use crate::ungrouped::UngroupedJob;
 
 impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
     fn plan_compression(&self, spec: &[u8]) -> Result<CompressionPlan, String> {
-        obelysk_node::plan_compression(spec)
+        obelysk_runtime::compression::plan::plan(spec)
     }
 
     fn job(&self, spec: &[u8]) -> Result<Box<dyn GroupChecker + '_>, CheckError> {

@@ -1,9 +1,9 @@
 //! Checks that a job has a permit (the model owner's authorisation for one proof) exactly if its
 //! model has hidden weights.
 
-use obelysk_node::job_bytes::JobSpec;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::proving::job_bytes::JobSpec;
 
 /// The reason why a job's permit does not fit its model.
 #[derive(Debug, thiserror::Error)]

@@ -2,12 +2,12 @@
 //! registration.
 
 use super::ProofChecker;
-use obelysk_node::NodeBackend;
-use obelysk_node::engine::{CheckError, Checker, GroupChecker, Trial};
-use obelysk_node::service::task_jobs::CompressionPlan;
+use obelysk_net::engine::{CheckError, Checker, GroupChecker, Trial};
+use obelysk_net::service::task_jobs::CompressionPlan;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::NodeBackend;
 use std::sync::Arc;
 
 /// Combines one [`ProofChecker`] per hash suite.
@@ -51,7 +51,7 @@ impl SuiteChecker {
 
 impl Checker for SuiteChecker {
     fn plan_compression(&self, spec: &[u8]) -> Result<CompressionPlan, String> {
-        obelysk_node::plan_compression(spec)
+        obelysk_runtime::compression::plan::plan(spec)
     }
 
     fn job(&self, spec: &[u8]) -> Result<Box<dyn GroupChecker + '_>, CheckError> {

@@ -3,14 +3,14 @@
 
 use std::marker::PhantomData;
 
-use obelysk_node::admission::admit_group_job;
-use obelysk_node::engine::{CheckError, GroupChecker, GroupWork, Verdict};
-use obelysk_node::hidden::GroupShare;
+use obelysk_net::engine::{CheckError, GroupChecker, GroupWork, Verdict};
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::{self, Rejection, VerifyError, VerifyOptions};
+use obelysk_runtime::proving::admission::admit_group_job;
+use obelysk_runtime::proving::hidden::GroupShare;
 
 use crate::error::{reject, results_error, spec_error};
 use crate::job::Job;

@@ -32,7 +32,7 @@ pub(super) const MAX_CORE_US: u64 = 100 * 30 * 86_400 * 1_000_000;
 /// tolerates twelve, so one bad machine cannot fail a job.
 pub const MAX_FAULTS: usize = 6;
 /// Time for which a failure counts against a node, in milliseconds.
-pub const FAULT_WINDOW_MS: u64 = 3_600_000;
+pub(crate) const FAULT_WINDOW_MS: u64 = 3_600_000;
 /// Initial and maximum duration of a suspension. The duration doubles with each suspension.
 const INITIAL_SUSPENSION_MS: u64 = 30_000;
 const MAX_SUSPENSION_MS: u64 = 3_600_000;

@@ -89,13 +89,11 @@ mod workers;
 pub use obelysk_coordinator_consensus::MAX_TERM;
 
 pub use fact::{CostEstimates, Fact};
-pub use fleet::{FAULT_WINDOW_MS, MAX_FAULTS};
-pub use limits::{MAX_ATTEMPTS, MAX_JOBS, MAX_NODE_DEATHS, MAX_TIES};
+pub use fleet::MAX_FAULTS;
+pub use limits::{MAX_ATTEMPTS, MAX_JOBS, MAX_NODE_DEATHS};
 pub use messages::{Effect, Input};
 pub use outbox::Outbox;
 pub use outcome::{JobEvent, JobFailure, Report};
 pub use share_table::DEFAULT_PRIORITY;
-pub use shares::MAX_BACKLOG_S;
 pub use state::State;
-pub use ticket_table::MAX_TICKETS;
 pub use types::{JobId, Needs, NodeId, Policy, Work};

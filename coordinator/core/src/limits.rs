@@ -11,6 +11,6 @@ pub const MAX_ATTEMPTS: usize = 12;
 pub(crate) const MAX_OUT_OF_MEMORY: usize = 2;
 /// Number of unsettled disputes that a job tolerates. Each one excludes a node, and more would mean
 /// that there is no honest majority.
-pub const MAX_TIES: u32 = 16;
+pub(crate) const MAX_TIES: u32 = 16;
 /// Maximum number of jobs in progress. Each keeps a few blobs per segment in memory.
 pub const MAX_JOBS: usize = 256;

@@ -16,7 +16,7 @@ use crate::types::{JobId, NodeId, Work};
 
 /// Maximum backlog of one owner, in seconds of work for the whole fleet. Any further job would wait
 /// for more than a day.
-pub const MAX_BACKLOG_S: u64 = 86_400;
+pub(crate) const MAX_BACKLOG_S: u64 = 86_400;
 /// An owner that was idle goes before the others for at most this many seconds of the whole fleet.
 const MAX_CREDIT_S: u64 = 60;
 

@@ -8,7 +8,7 @@ use obelysk_protocol::wire::BlobRef;
 
 /// Maximum number of tickets remembered; beyond it the oldest is dropped. A registration has dozens
 /// to thousands of tickets, and a client only retries with its latest one.
-pub const MAX_TICKETS: usize = 1 << 14;
+pub(crate) const MAX_TICKETS: usize = 1 << 14;
 
 /// The challenge bound to each ticket.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::sync::Arc;
 
 /// Converts one response, and stores what later requests may refer to.
-pub struct Adapter {
+pub(crate) struct Adapter {
     pub writer: ApiWriter,
     pub store: Arc<Responses>,
     /// The id of the request's API key.
@@ -18,14 +18,14 @@ pub struct Adapter {
 
 impl Adapter {
     /// Converts a non-streaming response to its body.
-    pub fn body(mut self, response: &Value) -> String {
+    pub(crate) fn body(mut self, response: &Value) -> String {
         let body = self.writer.body(response);
         self.store_items();
         body
     }
 
     /// Converts the next chunk of a stream to events.
-    pub fn events(&mut self, chunk: &Value) -> Vec<Event> {
+    pub(crate) fn events(&mut self, chunk: &Value) -> Vec<Event> {
         let events = self.writer.events(chunk);
         self.store_items();
         let to_sse = |event: &Value| match event["type"].as_str() {
@@ -36,7 +36,7 @@ impl Adapter {
     }
 
     /// Returns the event that ends a complete stream, if the API has one.
-    pub fn last_event(&self) -> Option<Event> {
+    pub(crate) fn last_event(&self) -> Option<Event> {
         (self.writer.ends_with_done()).then(|| Event::default().data("[DONE]"))
     }
 

@@ -42,7 +42,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Finish reason of an answer whose client has disconnected.
-pub const CANCELLED: &str = "cancelled";
+pub(crate) const CANCELLED: &str = "cancelled";
 
 /// Finish reason of a streamed answer whose generation failed after the client had received text.
 pub const FAILED: &str = "error";
@@ -212,7 +212,7 @@ pub fn start_generation(
 
 /// Builds the log entry for a prompt, with an empty completion.
 #[must_use]
-pub fn new_answer(
+pub(crate) fn new_answer(
     request: &Request,
     id: ProofId,
     options: &AnswerOptions,

@@ -25,7 +25,7 @@ pub fn is_accepted(headers: &HeaderMap) -> bool {
 }
 
 /// Tells caches that a response depends on what its request accepts.
-pub fn vary(mut response: Response<Body>) -> Response<Body> {
+pub(crate) fn vary(mut response: Response<Body>) -> Response<Body> {
     let value = HeaderValue::from_static("accept-encoding");
     response.headers_mut().append(VARY, value);
     response
@@ -33,11 +33,11 @@ pub fn vary(mut response: Response<Body>) -> Response<Body> {
 
 /// The encoded files, each of which is encoded once. Callers have a fixed set of names.
 #[derive(Default)]
-pub struct GzipCache(Mutex<BTreeMap<String, Arc<OnceCell<Bytes>>>>);
+pub(crate) struct GzipCache(Mutex<BTreeMap<String, Arc<OnceCell<Bytes>>>>);
 
 impl GzipCache {
     /// Creates an empty cache.
-    pub const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self(Mutex::new(BTreeMap::new()))
     }
 
@@ -45,7 +45,7 @@ impl GzipCache {
     ///
     /// # Errors
     /// The file cannot be read.
-    pub async fn fill(
+    pub(crate) async fn fill(
         &self,
         mut response: Response<Body>,
         name: String,

@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 
 /// One complete answer of a non-streaming response.
 #[derive(Clone, Default)]
-pub struct FinishedAnswer {
+pub(crate) struct FinishedAnswer {
     /// The decoded text, divided into its parts.
     pub reply: Reply,
     /// The generated token ids.
@@ -25,7 +25,7 @@ pub struct FinishedAnswer {
 }
 
 /// Builds the JSON of one response, from the values that all of its chunks share.
-pub struct ResponseBuilder {
+pub(crate) struct ResponseBuilder {
     id: String,
     created: u64,
     kind: Kind,
@@ -56,7 +56,7 @@ pub struct ResponseBuilder {
 impl ResponseBuilder {
     /// Creates the builder for a request's response.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         request: &Request,
         model: &Model,
         prompts: Vec<Vec<u32>>,
@@ -126,14 +126,14 @@ impl ResponseBuilder {
     }
 
     /// Returns the response's id without its prefix.
-    pub fn id_digits(&self) -> &str {
+    pub(crate) fn id_digits(&self) -> &str {
         self.id
             .trim_start_matches(CHAT_PREFIX)
             .trim_start_matches(COMPLETION_PREFIX)
     }
 
     /// Adds the receipt to everything that is built from now on.
-    pub fn set_receipt(&mut self, receipt: Option<Value>) {
+    pub(crate) fn set_receipt(&mut self, receipt: Option<Value>) {
         if let Some(receipt) = receipt {
             self.proofs["receipt"] = receipt;
         }
@@ -141,7 +141,7 @@ impl ResponseBuilder {
 
     /// Marks the response if this chunk ends an answer in which a value left the model's calibrated
     /// range. No proof covers the mark, and verifiers pass over it.
-    pub fn note_range(&mut self, chunk: &Chunk) {
+    pub(crate) fn note_range(&mut self, chunk: &Chunk) {
         if !self.has_sent_proofs
             && matches!(
                 chunk,
@@ -156,7 +156,7 @@ impl ResponseBuilder {
     }
 
     /// Returns the text that comes before an answer.
-    pub fn echo(&self, index: usize) -> &str {
+    pub(crate) fn echo(&self, index: usize) -> &str {
         self.echoes.get(index).map_or("", String::as_str)
     }
 
@@ -174,7 +174,7 @@ impl ResponseBuilder {
     }
 
     /// Adds the tokens of an answer to the usage, if this chunk ends it.
-    pub fn count_tokens(&mut self, index: usize, chunk: &Chunk) {
+    pub(crate) fn count_tokens(&mut self, index: usize, chunk: &Chunk) {
         if let Chunk::End {
             tokens,
             reasoning_tokens,
@@ -229,7 +229,7 @@ impl ResponseBuilder {
 
     /// Builds a non-streaming response.
     #[must_use]
-    pub fn full_response(&self, answers: &[FinishedAnswer]) -> Value {
+    pub(crate) fn full_response(&self, answers: &[FinishedAnswer]) -> Value {
         let choice = |(index, answer): (usize, &FinishedAnswer)| {
             let FinishedAnswer {
                 reply,
@@ -269,7 +269,7 @@ impl ResponseBuilder {
 
     /// Builds the response of an encoder.
     #[must_use]
-    pub fn encoder_response(&self, request: &Request, answers: &[EncoderAnswer]) -> Value {
+    pub(crate) fn encoder_response(&self, request: &Request, answers: &[EncoderAnswer]) -> Value {
         let response = EncoderResponse {
             id_digits: self.id_digits(),
             created: self.created,
@@ -295,7 +295,7 @@ impl ResponseBuilder {
     /// Builds the first chunks of a stream: the assistant role, and the prompts' token ids if
     /// requested.
     #[must_use]
-    pub fn opening_chunks(&self) -> Vec<Value> {
+    pub(crate) fn opening_chunks(&self) -> Vec<Value> {
         if self.kind != Kind::Chat {
             let first_chunk = |index| {
                 self.with_ids(
@@ -329,7 +329,7 @@ impl ResponseBuilder {
 
     /// Builds one chunk of a stream.
     #[must_use]
-    pub fn stream_chunk(&mut self, index: usize, event: &Chunk) -> Value {
+    pub(crate) fn stream_chunk(&mut self, index: usize, event: &Chunk) -> Value {
         let earlier_calls = self.call_counts[index];
         let (reply, ids, finish) = match event {
             Chunk::Text { reply, ids } => (reply, ids, None),
@@ -379,7 +379,7 @@ impl ResponseBuilder {
 
     /// Builds the final usage chunk of a stream, if it was requested.
     #[must_use]
-    pub fn usage_chunk(&self) -> Option<Value> {
+    pub(crate) fn usage_chunk(&self) -> Option<Value> {
         let mut chunk = self.chunk(Vec::new());
         self.add_totals(&mut chunk);
         self.include_usage.then_some(Value::Object(chunk))

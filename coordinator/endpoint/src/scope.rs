@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 /// The fields with which a request names its end user. Two requests must agree in all of them.
 const USER_FIELDS: [&str; 3] = ["user", "safety_identifier", "cache_salt"];
 /// The key id under which the operator's public prompts are logged. Other ids are hexadecimal.
-pub const PUBLIC_KEY: &str = "public";
+pub(crate) const PUBLIC_KEY: &str = "public";
 
 /// An API key, together with all that a request says about its end user.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +36,7 @@ impl Scope {
     }
 
     /// Returns the scope of a request that has at most the field `user`.
-    pub fn of_user(key: &str, user: &str) -> Self {
+    pub(crate) fn of_user(key: &str, user: &str) -> Self {
         Self::of_request(key, &json!({ "user": user }))
     }
 
@@ -50,7 +50,7 @@ impl Scope {
     }
 
     /// Whether its requests have none of [`USER_FIELDS`].
-    pub fn is_anonymous(&self) -> bool {
+    pub(crate) fn is_anonymous(&self) -> bool {
         static NO_USER: LazyLock<Digest> = LazyLock::new(|| Scope::of_user("", "").user);
         self.user == *NO_USER
     }
@@ -76,7 +76,7 @@ pub struct Requester {
 
 impl Requester {
     /// Describes a client that sends at most the field `user`.
-    pub fn of_user(key: &str, user: &str) -> Self {
+    pub(crate) fn of_user(key: &str, user: &str) -> Self {
         Self {
             scope: Scope::of_user(key, user),
             keeps_checkpoints: false,

@@ -33,7 +33,10 @@ enum MeasureError {
 }
 
 /// Measures an answer for a waiting client.
-pub async fn for_client(model: &Arc<Model>, given: GivenCompletion) -> Result<Measured, ApiError> {
+pub(crate) async fn for_client(
+    model: &Arc<Model>,
+    given: GivenCompletion,
+) -> Result<Measured, ApiError> {
     if let Some(cluster) = cluster_of(model) {
         return match on_cluster(model, cluster, &[given], false).await {
             Ok(mut measured) => measured.pop().ok_or_else(|| ApiError::internal("no score")),
@@ -70,7 +73,7 @@ pub fn for_proof(model: &Model, given: &[GivenCompletion]) -> Result<Vec<Measure
 
 /// Like [`for_proof`], for answers with a constraint. The model runs only if their proof states more
 /// than masks.
-pub fn for_constrained_proof(
+pub(crate) fn for_constrained_proof(
     model: &Model,
     constraint: &Constraint,
     given: Vec<GivenCompletion>,

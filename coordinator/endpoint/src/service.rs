@@ -6,7 +6,7 @@ mod proof_queue;
 mod public_prompts;
 
 pub use proof_budget::ProofBudget;
-pub use public_prompts::PublicPrompts;
+pub(crate) use public_prompts::PublicPrompts;
 
 use crate::adapter::Adapter;
 use crate::admission::{Authenticator, Caller};
@@ -204,7 +204,7 @@ impl Service {
     }
 
     /// Returns a warning if some of a model's requests do not get all of its default sampling.
-    pub fn default_sampling_warning(&self, model: &Model) -> Option<String> {
+    pub(crate) fn default_sampling_warning(&self, model: &Model) -> Option<String> {
         let name = &model.about.name;
         let configured = *self.default_sampling.get(name)?;
         Some(match self.abilities(model).default_sampling {
@@ -623,7 +623,7 @@ impl Service {
 }
 
 /// Says why a server with API keys does not serve a model, and what its operator can do.
-pub fn private_model_refusal(name: &str) -> String {
+pub(crate) fn private_model_refusal(name: &str) -> String {
     format!(
         "has API keys, and proofs would slowly reveal the weights of `{name}` to their holders. If \
          the weights are no secret, start it with --public-model {name}. Otherwise register the \

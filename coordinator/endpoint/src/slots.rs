@@ -35,7 +35,7 @@ impl Slots {
 
     /// Returns the limit per key, which is also the maximum number of answers in one request.
     #[must_use]
-    pub const fn max_per_key(&self) -> usize {
+    pub(crate) const fn max_per_key(&self) -> usize {
         self.max_per_key
     }
 

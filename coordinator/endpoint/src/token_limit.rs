@@ -107,7 +107,7 @@ impl TokenLimit {
     }
 
     /// Returns the limit for answers whose proof has the token lists of this decoding.
-    pub fn for_decoding(mut self, decoding: &AnswerDecoding) -> Self {
+    pub(crate) fn for_decoding(mut self, decoding: &AnswerDecoding) -> Self {
         // A proof treats a prompt with log-probabilities as generated.
         if decoding.scores_prompt && self.max_generated < self.tokens {
             self.tokens = self.max_generated;
@@ -117,18 +117,18 @@ impl TokenLimit {
     }
 
     /// Whether the limit is the model's own context length.
-    pub fn is_context(&self) -> bool {
+    pub(crate) fn is_context(&self) -> bool {
         self.cause == Cause::Context
     }
 
     /// Whether a continued proof may cover more than the longest proof of a whole text, which sets
     /// this limit.
-    pub fn is_whole_proof(&self) -> bool {
+    pub(crate) fn is_whole_proof(&self) -> bool {
         self.cause == Cause::WholeProof
     }
 
     /// Whether a text of this length can be proved only in links.
-    pub fn needs_links_for(&self, tokens: usize) -> bool {
+    pub(crate) fn needs_links_for(&self, tokens: usize) -> bool {
         (self.cause == Cause::Memory || self.is_whole_proof()) && tokens > self.tokens
     }
 

@@ -77,7 +77,7 @@ impl Tree {
 
     /// Like [`Self::path`], in the tree of the first `size` leaves.
     #[must_use]
-    pub fn path_within(&self, leaf: usize, size: usize) -> Option<Vec<Digest>> {
+    pub(crate) fn path_within(&self, leaf: usize, size: usize) -> Option<Vec<Digest>> {
         let mut from = 0;
         let mut to = size;
         let mut path = Vec::new();
@@ -114,7 +114,7 @@ fn hash_node(left: &Digest, right: &Digest) -> Digest {
 
 /// The position of a leaf in a tree.
 #[derive(Clone, Copy, Debug)]
-pub struct LeafPosition {
+pub(crate) struct LeafPosition {
     /// The leaf's index, starting at 0.
     pub index: u64,
     /// The number of leaves in the tree.
@@ -124,12 +124,16 @@ pub struct LeafPosition {
 /// Computes the root from the inclusion path of a leaf (RFC 9162, 2.1.3.2). Returns `None` if the
 /// path has the wrong length.
 #[must_use]
-pub fn root_from_path(leaf: Digest, position: LeafPosition, path: &[Digest]) -> Option<Digest> {
+pub(crate) fn root_from_path(
+    leaf: Digest,
+    position: LeafPosition,
+    path: &[Digest],
+) -> Option<Digest> {
     roots_from_path(leaf, position, path).map(|roots| roots.whole)
 }
 
 /// The roots that an inclusion path determines.
-pub struct PathRoots {
+pub(crate) struct PathRoots {
     /// The root of all leaves.
     pub whole: Digest,
     /// The root of the tree that ends with the path's leaf.
@@ -138,7 +142,11 @@ pub struct PathRoots {
 
 /// Like [`root_from_path`], but also folds the left siblings alone, as the verification of a
 /// consistency proof does (RFC 9162, 2.1.4.2).
-pub fn roots_from_path(leaf: Digest, position: LeafPosition, path: &[Digest]) -> Option<PathRoots> {
+pub(crate) fn roots_from_path(
+    leaf: Digest,
+    position: LeafPosition,
+    path: &[Digest],
+) -> Option<PathRoots> {
     let LeafPosition { mut index, size } = position;
     let mut last_index = size
         .checked_sub(1)

@@ -297,7 +297,10 @@ impl Authority {
     ///
     /// # Errors
     /// [`AdmissionError::Authority`].
-    pub fn certify_admin(&self, addresses: Vec<String>) -> Result<Credential, AdmissionError> {
+    pub(crate) fn certify_admin(
+        &self,
+        addresses: Vec<String>,
+    ) -> Result<Credential, AdmissionError> {
         self.certify_admin_for(addresses, ADMIN_CERT_LIFETIME_S)
     }
 

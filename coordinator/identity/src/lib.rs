@@ -23,7 +23,8 @@ pub use registry::Applicant;
 pub use registry::{
     AdmissionError, ClientRecord, MAX_SKEW_S, Member, Registry, TokenRecord, UNLIMITED_USES,
 };
-pub use storage::{FileStorage, MemoryStorage, Storage, StorageError};
+pub(crate) use storage::MemoryStorage;
+pub use storage::{FileStorage, Storage, StorageError};
 
 #[cfg(test)]
 mod tests;

@@ -449,7 +449,7 @@ impl Registry {
     ///
     /// # Errors
     /// [`AdmissionError::UnknownToken`].
-    pub fn token_key(&self, id: TokenId) -> Result<[u8; 32], AdmissionError> {
+    pub(crate) fn token_key(&self, id: TokenId) -> Result<[u8; 32], AdmissionError> {
         self.tokens
             .get(&id)
             .map(|token| token.public_key.0)
@@ -650,7 +650,7 @@ impl Registry {
     ///
     /// # Errors
     /// [`AdmissionError::Full`] if there are too many valid clients.
-    pub fn add_client(
+    pub(crate) fn add_client(
         &mut self,
         now: u64,
         id: NodeKeyId,

@@ -115,7 +115,7 @@ impl Storage for FileStorage {
 
 /// Stores documents in memory, for clusters that run within one command on one machine.
 #[derive(Default)]
-pub struct MemoryStorage(Mutex<BTreeMap<Document, Zeroizing<Vec<u8>>>>);
+pub(crate) struct MemoryStorage(Mutex<BTreeMap<Document, Zeroizing<Vec<u8>>>>);
 
 impl Debug for MemoryStorage {
     /// Never prints the documents.

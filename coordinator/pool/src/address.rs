@@ -104,7 +104,7 @@ impl FromStr for Address {
 
 /// Encodes a note's opening as text. Its holder can check that this note is in the pool, and
 /// nothing else.
-pub fn encode_opening(note: &Note) -> String {
+pub(crate) fn encode_opening(note: &Note) -> String {
     encode_bech32(
         OPENING_PREFIX,
         &[&digest_to_bytes(&note.owner), &memo::encode_note(note)],
@@ -113,7 +113,7 @@ pub fn encode_opening(note: &Note) -> String {
 }
 
 /// Decodes the output of [`encode_opening`].
-pub fn decode_opening(text: &str) -> Result<Note, PoolError> {
+pub(crate) fn decode_opening(text: &str) -> Result<Note, PoolError> {
     let parsed = decode_bech32(OPENING_PREFIX, text).and_then(|bytes| {
         let (owner, note_bytes) = bytes.split_at_checked(DIGEST_BYTES)?;
         memo::decode_note(digest_from_bytes(owner)?, note_bytes)
@@ -127,7 +127,7 @@ pub fn decode_opening(text: &str) -> Result<Note, PoolError> {
 
 /// Parses the Starknet account that is to receive tokens. Accounts have no checksum, so only
 /// impossible values are rejected.
-pub fn parse_account(text: &str) -> Result<Felt, PoolError> {
+pub(crate) fn parse_account(text: &str) -> Result<Felt, PoolError> {
     let text = text.trim().to_ascii_lowercase();
     let reason = match felt(&text)
         .ok()
@@ -149,22 +149,22 @@ pub fn parse_account(text: &str) -> Result<Felt, PoolError> {
     Err(PoolError::Input(reason.to_owned()))
 }
 
-pub fn digest_to_bytes(digest: &Digest) -> [u8; DIGEST_BYTES] {
+pub(crate) fn digest_to_bytes(digest: &Digest) -> [u8; DIGEST_BYTES] {
     let [_, bytes @ ..] = digest.felt().to_bytes_be();
     bytes
 }
 
-pub fn digest_from_bytes(bytes: &[u8]) -> Option<Digest> {
+pub(crate) fn digest_from_bytes(bytes: &[u8]) -> Option<Digest> {
     Digest::from_felt(&Felt::from_bytes_be_slice(bytes)).ok()
 }
 
-pub fn has_prefix(text: &str, prefix: &str) -> bool {
+pub(crate) fn has_prefix(text: &str, prefix: &str) -> bool {
     text.trim()
         .split_once('1')
         .is_some_and(|(actual, _)| actual.eq_ignore_ascii_case(prefix))
 }
 
-pub fn encode_bech32(prefix: &str, parts: &[&[u8]]) -> Zeroizing<String> {
+pub(crate) fn encode_bech32(prefix: &str, parts: &[&[u8]]) -> Zeroizing<String> {
     // Encoding fails only above about 1,000 characters.
     let bytes = Zeroizing::new(parts.concat());
     Zeroizing::new(
@@ -173,7 +173,7 @@ pub fn encode_bech32(prefix: &str, parts: &[&[u8]]) -> Zeroizing<String> {
 }
 
 /// Decodes Bech32m, ignoring letter case and the whitespace that mail clients insert.
-pub fn decode_bech32(prefix: &str, text: &str) -> Option<Zeroizing<Vec<u8>>> {
+pub(crate) fn decode_bech32(prefix: &str, text: &str) -> Option<Zeroizing<Vec<u8>>> {
     let text: Zeroizing<String> = Zeroizing::new(
         text.split_whitespace()
             .flat_map(str::chars)

@@ -58,7 +58,7 @@ impl Token {
     }
 
     /// Parses an amount of tokens, like 1.5, into base units.
-    pub fn parse_amount(&self, text: &str) -> Result<u128, PoolError> {
+    pub(crate) fn parse_amount(&self, text: &str) -> Result<u128, PoolError> {
         let text = text.trim();
         let invalid_amount = |reason: &str| {
             PoolError::Input(format!(
@@ -93,7 +93,7 @@ impl Token {
     }
 
     /// Like [`Self::parse_amount`], but rejects zero.
-    pub fn parse_positive_amount(&self, text: &str) -> Result<u128, PoolError> {
+    pub(crate) fn parse_positive_amount(&self, text: &str) -> Result<u128, PoolError> {
         match self.parse_amount(text)? {
             0 => Err(PoolError::Input(format!(
                 "an amount of 0 {} pays nothing: give more",
@@ -104,7 +104,7 @@ impl Token {
     }
 
     /// Formats base units as an exact decimal number of tokens.
-    pub fn format_decimal(&self, units: u128) -> String {
+    pub(crate) fn format_decimal(&self, units: u128) -> String {
         let decimals = usize::from(self.decimals);
         let digits = format!("{units:0>width$}", width = decimals + 1);
         let (integer, fraction) = digits.split_at(digits.len() - decimals);
@@ -114,17 +114,17 @@ impl Token {
     }
 
     /// Formats an amount like "1.5 STRK".
-    pub fn format_short(&self, units: u128) -> String {
+    pub(crate) fn format_short(&self, units: u128) -> String {
         format!("{} {}", self.format_decimal(units), self.symbol)
     }
 
     /// Formats an amount like "1.5 STRK (1500000000000000000 base units)".
-    pub fn format_long(&self, units: u128) -> String {
+    pub(crate) fn format_long(&self, units: u128) -> String {
         format!("{} ({units} base units)", self.format_short(units))
     }
 
     /// Formats an amount as JSON. The numbers are strings, so that parsers do not round them.
-    pub fn amount_json(&self, units: u128) -> Value {
+    pub(crate) fn amount_json(&self, units: u128) -> Value {
         json!({ "tokens": self.format_decimal(units), "base_units": units.to_string() })
     }
 
@@ -133,7 +133,7 @@ impl Token {
     }
 
     /// Converts `--max-fee`, which is in units of `10^-18` tokens, into base units of this token.
-    pub fn max_fee_units(&self, max_fee: u128) -> u128 {
+    pub(crate) fn max_fee_units(&self, max_fee: u128) -> u128 {
         match u32::from(self.decimals) {
             fewer @ ..=FEE_DECIMALS => max_fee / 10_u128.pow(FEE_DECIMALS - fewer),
             more => max_fee.saturating_mul(10_u128.saturating_pow(more - FEE_DECIMALS)),

@@ -106,7 +106,7 @@ impl PoolInfo {
 
 /// Limits and balances of one asset in a pool, in base units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AssetState {
+pub(crate) struct AssetState {
     pub token: Felt,
     pub cap: u128,
     /// Minimum deposit.
@@ -148,7 +148,7 @@ fn check_network_allowed(
 }
 
 /// Refuses mainnet early, before the user is prompted for a password or a node is contacted.
-pub fn check_network(node: &NodeArgs) -> Result<(), PoolError> {
+pub(crate) fn check_network(node: &NodeArgs) -> Result<(), PoolError> {
     let network: Network = node.network.parse()?;
     if network.is_main() {
         // `HIDES` says whether spend proofs are zero-knowledge.
@@ -291,7 +291,7 @@ impl Pool {
             == block.hash)
     }
 
-    pub async fn asset_state(&self, asset: u32) -> Result<AssetState, PoolError> {
+    pub(crate) async fn asset_state(&self, asset: u32) -> Result<AssetState, PoolError> {
         let response = self
             .chain
             .call_after(self.call("asset", vec![asset.into()])?, None)
@@ -310,7 +310,7 @@ impl Pool {
     }
 
     /// Appends the registered assets that are not yet in `tokens`.
-    pub async fn update_tokens(&self, tokens: &mut Vec<Token>) -> Result<(), PoolError> {
+    pub(crate) async fn update_tokens(&self, tokens: &mut Vec<Token>) -> Result<(), PoolError> {
         for id in tokens.len() as u32 + 1..=self.info.asset_count.min(MAX_ASSETS) {
             tokens.push(self.token(id, self.asset_state(id).await?.token).await?);
         }
@@ -355,7 +355,7 @@ impl Pool {
     }
 
     /// Calls `on_event` for each event from `first_block` to `last_block` inclusive, in order.
-    pub async fn read_events(
+    pub(crate) async fn read_events(
         &self,
         first_block: u64,
         last_block: Block,
@@ -397,7 +397,8 @@ impl Pool {
 }
 
 /// Callback that receives each event, in raw and parsed form.
-pub type EventCallback<'a> = dyn FnMut(&EmittedEvent, Event) -> Result<(), PoolError> + Send + 'a;
+pub(crate) type EventCallback<'a> =
+    dyn FnMut(&EmittedEvent, Event) -> Result<(), PoolError> + Send + 'a;
 
 /// Parses a token symbol, given as a Cairo short string or a `ByteArray` shorter than one word.
 /// Accepts only printable ASCII.

@@ -36,7 +36,7 @@ pub struct Forecast {
 
 /// Forecasts orders in sequence, tracking the notes, deposits and fees that earlier orders would
 /// leave.
-pub struct Forecaster<'a> {
+pub(crate) struct Forecaster<'a> {
     payer: &'a Payer,
     /// Indices of the recorded payments that these orders resume.
     resumed: Vec<usize>,
@@ -49,7 +49,7 @@ pub struct Forecaster<'a> {
 }
 
 impl<'a> Forecaster<'a> {
-    pub fn new(payer: &'a Payer, resumed: Vec<usize>) -> Self {
+    pub(crate) fn new(payer: &'a Payer, resumed: Vec<usize>) -> Self {
         Self {
             payer,
             resumed,
@@ -60,7 +60,7 @@ impl<'a> Forecaster<'a> {
     }
 
     /// Forecasts the next order and applies its effects to the simulated state.
-    pub async fn add(
+    pub(crate) async fn add(
         &mut self,
         order: &Order,
         row: Option<&BatchRow>,

@@ -20,10 +20,10 @@ use std::collections::BTreeMap;
 const MAX_CHECKPOINTS: usize = 128;
 /// Spends use the root of a block whose number is a multiple of this period, so the root reveals
 /// the age of a note only to this precision.
-pub const PERIOD_BLOCKS: u64 = 32;
+pub(crate) const PERIOD_BLOCKS: u64 = 32;
 /// Maximum number of confirmations that can be requested, chosen so that the root's block is still
 /// covered by the checkpoints.
-pub const MAX_CONFIRMATIONS: u64 = MAX_CHECKPOINTS as u64 - PERIOD_BLOCKS;
+pub(crate) const MAX_CONFIRMATIONS: u64 = MAX_CHECKPOINTS as u64 - PERIOD_BLOCKS;
 
 /// The block and transaction in which an event occurred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,7 +164,7 @@ impl Ledger {
             .unwrap_or(0)
     }
 
-    pub fn unspent(&self, asset: u32) -> impl Iterator<Item = &OwnedNote> {
+    pub(crate) fn unspent(&self, asset: u32) -> impl Iterator<Item = &OwnedNote> {
         self.notes
             .iter()
             .filter(move |note| note.asset == asset && note.spent.is_none())

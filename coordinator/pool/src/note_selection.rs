@@ -27,7 +27,7 @@ pub struct Candidate {
 
 impl Candidate {
     /// Creates a candidate for a change note or a deposit made by this wallet.
-    pub fn own_note(value: u128) -> Self {
+    pub(crate) fn own_note(value: u128) -> Self {
         Self {
             value,
             is_received: false,
@@ -52,7 +52,7 @@ pub struct SelectionTarget {
 
 /// The next spend of a payment: the payment itself or a merge.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PlannedSpend {
+pub(crate) struct PlannedSpend {
     /// Indices of the one or two input notes.
     pub inputs: Vec<usize>,
     /// Amount that the payee receives; `None` for a merge.
@@ -64,7 +64,7 @@ pub struct PlannedSpend {
 /// input.
 ///
 /// Received dust is spent only if the target says so, or the payment cannot be made without it.
-pub fn next_spend(
+pub(crate) fn next_spend(
     notes: &[Candidate],
     target: SelectionTarget,
     required_input: Option<usize>,
@@ -79,7 +79,7 @@ pub fn next_spend(
 }
 
 /// Keeps the first [`ROUNDED_DIGITS`] digits of a number, and zeroes the rest.
-pub fn round_down(amount: u128) -> u128 {
+pub(crate) fn round_down(amount: u128) -> u128 {
     let digits = amount.checked_ilog10().map_or(0, |log| log + 1);
     amount - amount % 10_u128.pow(digits.saturating_sub(ROUNDED_DIGITS))
 }
@@ -210,7 +210,7 @@ pub fn simulate(notes: &mut Vec<Candidate>, target: SelectionTarget) -> Option<(
 }
 
 /// Returns the largest amount that one payment can have, including dust and without rounding.
-pub fn max_payable(notes: &[Candidate], target: SelectionTarget) -> u128 {
+pub(crate) fn max_payable(notes: &[Candidate], target: SelectionTarget) -> u128 {
     simulate(
         &mut notes.to_vec(),
         SelectionTarget {

@@ -90,7 +90,7 @@ impl Payer {
         &self.wallet.ledgers()[self.ledger_index]
     }
 
-    pub fn ledger_mut(&mut self) -> &mut Ledger {
+    pub(crate) fn ledger_mut(&mut self) -> &mut Ledger {
         self.wallet.keys_and_ledger(self.ledger_index).1
     }
 
@@ -105,7 +105,7 @@ impl Payer {
     }
 
     /// Returns the note selection target for an order.
-    pub fn selection_target(&self, order: &Order) -> Result<SelectionTarget, PoolError> {
+    pub(crate) fn selection_target(&self, order: &Order) -> Result<SelectionTarget, PoolError> {
         let fee = self
             .relayer
             .as_ref()
@@ -123,7 +123,7 @@ impl Payer {
 
     /// Returns the unspent notes of an asset that the payments at the indices `resumed` may use,
     /// that is, those not reserved by other payments.
-    pub fn spendable(&self, asset: u32, resumed: &[usize]) -> Vec<OwnedNote> {
+    pub(crate) fn spendable(&self, asset: u32, resumed: &[usize]) -> Vec<OwnedNote> {
         let reserved = if self.abandon {
             Vec::new()
         } else {
@@ -302,7 +302,11 @@ impl Payer {
         self.wallet.save().map(|()| index)
     }
 
-    pub fn build_deposit(&self, order: &Order, refund: Felt) -> Result<(Attempt, Step), PoolError> {
+    pub(crate) fn build_deposit(
+        &self,
+        order: &Order,
+        refund: Felt,
+    ) -> Result<(Attempt, Step), PoolError> {
         let token = self.token(order.asset)?;
         let amount = order.amount.unwrap_or(0);
         let (attempt, calls) = spend::deposit(

@@ -100,7 +100,7 @@ pub struct Payment {
 }
 
 /// Returns the nullifiers of the notes that all these attempts spend.
-pub fn common_nullifiers(attempts: &[Attempt]) -> Vec<Felt> {
+pub(crate) fn common_nullifiers(attempts: &[Attempt]) -> Vec<Felt> {
     let latest = attempts
         .last()
         .into_iter()
@@ -117,7 +117,7 @@ pub fn common_nullifiers(attempts: &[Attempt]) -> Vec<Felt> {
 
 /// The state of a payment according to the ledger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PaymentState<'a> {
+pub(crate) enum PaymentState<'a> {
     /// The given attempt was executed in the given transaction.
     Confirmed(TxLocation, &'a Attempt),
     /// The payment may still be executed.
@@ -127,7 +127,7 @@ pub enum PaymentState<'a> {
 }
 
 impl Ledger {
-    pub fn note_by_nullifier(&self, nullifier: &Felt) -> Option<&OwnedNote> {
+    pub(crate) fn note_by_nullifier(&self, nullifier: &Felt) -> Option<&OwnedNote> {
         self.notes
             .iter()
             .find(|note| note.nullifier.as_ref() == Some(nullifier))
@@ -189,7 +189,7 @@ impl Ledger {
         }
     }
 
-    pub fn payment_state<'a>(&self, payment: &'a Payment) -> PaymentState<'a> {
+    pub(crate) fn payment_state<'a>(&self, payment: &'a Payment) -> PaymentState<'a> {
         if let Some(confirmed) = payment.attempts.iter().find_map(|attempt| {
             Some(PaymentState::Confirmed(
                 self.execution_location(attempt)?,
@@ -211,7 +211,7 @@ impl Ledger {
 
     /// Returns the index of the recorded payment that this order repeats, or `None` if the order is
     /// new.
-    pub fn find_repeated(&self, order: &Order, row: Option<&BatchRow>) -> Option<usize> {
+    pub(crate) fn find_repeated(&self, order: &Order, row: Option<&BatchRow>) -> Option<usize> {
         let is_same_order =
             |payment: &Payment| payment.order == *order && payment.row.as_ref() == row;
         let is_finished = |payment: &Payment| {
@@ -227,7 +227,7 @@ impl Ledger {
     /// Returns the nullifiers of the notes that pending spends would consume, ignoring the payments
     /// at the indices in `exempt`. Merges reserve no notes, because nothing is lost whether or not
     /// a merge is executed.
-    pub fn reserved_nullifiers(&self, exempt: &[usize]) -> Vec<Felt> {
+    pub(crate) fn reserved_nullifiers(&self, exempt: &[usize]) -> Vec<Felt> {
         let others = self.payments.iter().enumerate().filter(|(index, payment)| {
             !exempt.contains(index) && payment.order.action != Action::Merge
         });
@@ -239,7 +239,7 @@ impl Ledger {
     }
 
     /// Returns the block from which a currently pending spend is void.
-    pub fn expiry_block(&self, payment: &Payment) -> u64 {
+    pub(crate) fn expiry_block(&self, payment: &Payment) -> u64 {
         payment
             .attempts
             .iter()

@@ -8,7 +8,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 /// Number of random bytes from which a digest is sampled by rejection. A digest has 8 M31 elements,
 /// each taken from a 32-bit word, and a word is skipped if its low 31 bits are all ones. The
 /// probability that fewer than 8 of the 64 words are usable is below 2^-1700.
-pub const SAMPLE_BYTES: usize = 256;
+pub(crate) const SAMPLE_BYTES: usize = 256;
 
 pub fn bytes<const N: usize>() -> Result<[u8; N], PoolError> {
     let mut out = [0; N];
@@ -24,7 +24,7 @@ pub fn blinding() -> Result<Digest, PoolError> {
 }
 
 /// Samples a digest, which is uniform if the bytes are.
-pub fn sample_digest(bytes: &[u8; SAMPLE_BYTES]) -> Digest {
+pub(crate) fn sample_digest(bytes: &[u8; SAMPLE_BYTES]) -> Digest {
     let mut words = bytes
         .as_chunks()
         .0

@@ -31,7 +31,7 @@ const RELAY_METHOD: &str = "pool_carry";
 const FORMAT: u64 = 1;
 /// Minimum number of blocks for which a spend must still be valid when a relayer accepts it. A
 /// spend that expires in transit would revert at the relayer's expense.
-pub const MARGIN_BLOCKS: u64 = 30;
+pub(crate) const MARGIN_BLOCKS: u64 = 30;
 /// Maximum number of characters of a relayer's error message that are shown to the user.
 const MAX_REASON_CHARS: usize = 400;
 

@@ -19,14 +19,14 @@ use zeroize::Zeroizing;
 pub const MAX_FELTS: usize = Statement::FELTS - 2 + Context::FELTS + 1 + obelysk_spend::MAX_FELTS;
 /// Upper bound on the L2 gas of a spend. It is a constant because the cost must be known before any
 /// node sees a proof.
-pub const GAS: u64 = 220_000_000;
+pub(crate) const GAS: u64 = 220_000_000;
 const _: () = assert!(GAS > OPENZEPPELIN_SPEND_GAS);
 /// Measured L2 gas of a spend from the default OpenZeppelin account, the dearest known.
 const OPENZEPPELIN_SPEND_GAS: u64 = 214_000_000;
 
 /// The recipient of a spend.
 #[derive(Clone, Copy, Debug)]
-pub enum Payee {
+pub(crate) enum Payee {
     /// A shielded address: the amount stays in the pool as a note.
     Wallet(Address),
     /// A Starknet account: the amount is withdrawn from the pool.
@@ -35,7 +35,7 @@ pub enum Payee {
 
 /// The inputs, recipient and amounts of a planned spend.
 #[derive(Clone, Debug)]
-pub struct SpendDraft {
+pub(crate) struct SpendDraft {
     pub inputs: Vec<OwnedNote>,
     pub payee: Payee,
     pub amount: u128,
@@ -48,7 +48,7 @@ pub struct SpendDraft {
 }
 
 /// A spend that is complete except for its proof.
-pub struct UnprovedSpend {
+pub(crate) struct UnprovedSpend {
     pub statement: Statement,
     context: Context,
     witness: Witness,
@@ -102,7 +102,7 @@ pub fn deposit(
 
 impl SpendDraft {
     /// Builds the spend's outputs, statement and witness, and the attempt to record in the wallet.
-    pub fn build(
+    pub(crate) fn build(
         &self,
         pool: &Pool,
         keys: &Keys,
@@ -190,7 +190,7 @@ impl SpendDraft {
 impl UnprovedSpend {
     /// Generates the proof and returns the arguments of `spend`. The prover verifies the proof
     /// before returning it.
-    pub fn prove(&self) -> Result<Vec<Felt>, PoolError> {
+    pub(crate) fn prove(&self) -> Result<Vec<Felt>, PoolError> {
         let proof = obelysk_spend_prover::prove(
             &self.statement,
             &self.witness,

@@ -6,7 +6,7 @@ use std::path::Path;
 use zeroize::Zeroizing;
 
 /// Reads a text file that must be readable only by its owner, and removes trailing line breaks.
-pub fn read_secret_file(path: &Path) -> Result<Zeroizing<String>, PoolError> {
+pub(crate) fn read_secret_file(path: &Path) -> Result<Zeroizing<String>, PoolError> {
     let bytes = read_secret(path)?;
     let text = obelysk_files::decode_text(&bytes)
         .map_err(|error| PoolError::Input(format!("{}: {error}", path.display())))?;
@@ -26,6 +26,6 @@ pub fn sanitise(text: &str, max_chars: usize) -> String {
 }
 
 /// Formats a count with its noun: "1 note", "2 notes".
-pub fn pluralise(count: usize, noun: &str) -> String {
+pub(crate) fn pluralise(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

@@ -35,7 +35,7 @@ impl RawObject {
     }
 
     /// Changes a member that is an object.
-    pub fn edit_object(&mut self, name: &str, edit: impl FnOnce(&mut Self)) {
+    pub(crate) fn edit_object(&mut self, name: &str, edit: impl FnOnce(&mut Self)) {
         let raw = self.0.get(name);
         if let Some(mut object) = raw.and_then(|raw| Self::parse(raw.get().as_bytes()).ok()) {
             edit(&mut object);
@@ -44,7 +44,11 @@ impl RawObject {
     }
 
     /// Changes a member that is a list of objects. `keep` gets each with its position.
-    pub fn retain_objects(&mut self, name: &str, mut keep: impl FnMut(usize, &mut Self) -> bool) {
+    pub(crate) fn retain_objects(
+        &mut self,
+        name: &str,
+        mut keep: impl FnMut(usize, &mut Self) -> bool,
+    ) {
         let raw = self.0.get(name);
         let Some(list) = raw.and_then(|raw| serde_json::from_str::<Vec<_>>(raw.get()).ok()) else {
             return;

@@ -28,7 +28,7 @@ const INTERVALS_BEFORE_HEADERS: u32 = 3;
 /// Some clients discard what they have not read when a connection is cut.
 const PAUSE_BEFORE_CUT: Duration = Duration::from_millis(200);
 /// The API key under which responses are stored. All clients of the proxy are one user.
-pub const STORE_KEY: &str = "";
+pub(crate) const STORE_KEY: &str = "";
 
 /// Runs a turn, and returns its response once the headers are due.
 pub async fn respond(

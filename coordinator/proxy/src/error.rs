@@ -88,7 +88,7 @@ impl ClientError {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "internal_error", text)
     }
 
-    pub fn with_detail(mut self, detail: impl Display) -> Self {
+    pub(crate) fn with_detail(mut self, detail: impl Display) -> Self {
         self.detail = Some(detail.to_string());
         self
     }

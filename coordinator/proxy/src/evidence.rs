@@ -96,7 +96,7 @@ impl Record {
     }
 
     /// Adds the proofs that lead to a checkpoint, or returns `None` if the evidence lacks one.
-    pub fn add_earlier_proofs(&mut self, checkpoint: &Digest) -> Option<()> {
+    pub(crate) fn add_earlier_proofs(&mut self, checkpoint: &Digest) -> Option<()> {
         let list = std::fs::read_to_string(self.origin_path(checkpoint)).ok()?;
         let origin: Vec<String> = list.lines().map(str::to_owned).collect();
         let folder = self.parent.join(&self.name);
@@ -112,7 +112,7 @@ impl Record {
     }
 
     /// Lets later records find this one's proofs, which must form one valid chain through `checkpoint`.
-    pub fn save_origin(&self, checkpoint: &Digest) -> io::Result<()> {
+    pub(crate) fn save_origin(&self, checkpoint: &Digest) -> io::Result<()> {
         let own = (self.proofs.iter()).map(|proof| format!("../{}/{proof}", self.name));
         let list: Vec<_> = self.earlier_proofs.iter().cloned().chain(own).collect();
         let path = self.origin_path(checkpoint);

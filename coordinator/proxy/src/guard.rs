@@ -24,7 +24,7 @@ fn header(headers: &HeaderMap, name: HeaderName) -> &str {
 }
 
 /// Whether a message's `Content-Type` is this one, and names no charset but UTF-8.
-pub fn has_content_type(headers: &HeaderMap, expected: &str) -> bool {
+pub(crate) fn has_content_type(headers: &HeaderMap, expected: &str) -> bool {
     let value = header(headers, CONTENT_TYPE).to_ascii_lowercase();
     let mut parts = value.split(';').map(str::trim);
     parts.next() == Some(expected)

@@ -25,7 +25,7 @@ const MAX_REMOVAL_ROUNDS: usize = 4;
 
 /// The warnings about choices that the proxy takes from the server in its own way: it requires its
 /// own date, and it writes the ids of an older server's calls itself.
-pub const PREVENTED_WARNINGS: &[WarningCode] =
+pub(crate) const PREVENTED_WARNINGS: &[WarningCode] =
     &[WarningCode::SERVER_TIME, WarningCode::SERVER_CALL_ID];
 
 /// A request that is ready to be sent.
@@ -61,7 +61,7 @@ pub fn unix_now() -> u64 {
 }
 
 /// Returns the refusal of a request whose response would have this warning.
-pub fn unverifiable(code: WarningCode, problem: &str) -> ClientError {
+pub(crate) fn unverifiable(code: WarningCode, problem: &str) -> ClientError {
     let text = format!("{problem}. To accept that, start the proxy with --allow {code}");
     ClientError::refusal(code.as_str(), text)
 }
@@ -114,7 +114,7 @@ impl Proxy {
         })
     }
 
-    pub fn notice_removal(&self, name: &str) {
+    pub(crate) fn notice_removal(&self, name: &str) {
         self.notice(format!(
             "removed `{}` from a request, because the server cannot obey it",
             printable(name)

@@ -91,7 +91,7 @@ impl Proxy {
     }
 
     /// Fails if a response has been rejected.
-    pub fn check_not_rejected(&self) -> Result<(), ClientError> {
+    pub(crate) fn check_not_rejected(&self) -> Result<(), ClientError> {
         match self.is_rejected.subscribe().get() {
             true => Err(rejection()),
             false => Ok(()),

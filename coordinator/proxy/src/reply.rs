@@ -16,7 +16,7 @@ use std::sync::Arc;
 const CALL_ID_LENGTH: usize = 9;
 
 /// Builds the chunks or the body of one response.
-pub struct ReplyWriter {
+pub(crate) struct ReplyWriter {
     prepared: Arc<Prepared>,
     /// The fields that all chunks have.
     envelope: Value,
@@ -36,7 +36,7 @@ fn write_call(call: &VerifiedCall) -> Value {
 
 /// Gives each call an id that follows from the request. An older server derives the ids from its
 /// response's, and so could steer the prompts that repeat them.
-pub fn replace_call_ids(verified: &mut VerifiedResponse, prepared: &Prepared) {
+pub(crate) fn replace_call_ids(verified: &mut VerifiedResponse, prepared: &Prepared) {
     let prompts: Vec<_> = prepared.prompts.iter().map(|prompt| &prompt.ids).collect();
     for (index, choice) in verified.choices.iter_mut().enumerate() {
         for (position, call) in choice.message.tool_calls.iter_mut().enumerate() {
@@ -55,7 +55,7 @@ pub fn replace_call_ids(verified: &mut VerifiedResponse, prepared: &Prepared) {
 }
 
 impl ReplyWriter {
-    pub fn new(proxy: &Proxy, prepared: Arc<Prepared>) -> Result<Self, ClientError> {
+    pub(crate) fn new(proxy: &Proxy, prepared: Arc<Prepared>) -> Result<Self, ClientError> {
         let (prefix, object) = match (prepared.request.kind, prepared.request.stream) {
             (Kind::Chat, true) => (CHAT_PREFIX, "chat.completion.chunk"),
             (Kind::Chat, false) => (CHAT_PREFIX, "chat.completion"),
@@ -95,17 +95,17 @@ impl ReplyWriter {
     }
 
     /// Returns the chunks with which a stream begins.
-    pub fn opening_chunks(&self) -> Vec<Value> {
+    pub(crate) fn opening_chunks(&self) -> Vec<Value> {
         let choices = (0..self.prepared.choice_count()).filter(|_| self.is_chat());
         let opening = |index| self.chunk(index, json!({ "role": "assistant", "content": "" }));
         choices.map(opening).collect()
     }
 
-    pub fn empty_chunk(&self) -> Value {
+    pub(crate) fn empty_chunk(&self) -> Value {
         self.chunk(0, json!({}))
     }
 
-    pub fn text_chunk(&self, piece: &Piece) -> Value {
+    pub(crate) fn text_chunk(&self, piece: &Piece) -> Value {
         let delta = match piece.part {
             Part::Reasoning => json!({ "reasoning": piece.text, "reasoning_content": piece.text }),
             Part::Content => json!({ "content": piece.text }),
@@ -114,7 +114,7 @@ impl ReplyWriter {
     }
 
     /// Returns the chunks that complete a stream.
-    pub fn last_chunks(
+    pub(crate) fn last_chunks(
         &self,
         verified: &VerifiedResponse,
         stream: &ReceivedStream,
@@ -149,7 +149,7 @@ impl ReplyWriter {
     }
 
     /// Returns a response that is not streamed.
-    pub fn whole(&self, verified: &VerifiedResponse, stream: &ReceivedStream) -> Value {
+    pub(crate) fn whole(&self, verified: &VerifiedResponse, stream: &ReceivedStream) -> Value {
         let mut choices = Vec::new();
         for (index, (proved, received)) in verified.choices.iter().zip(&stream.choices).enumerate()
         {

@@ -24,7 +24,7 @@ pub struct Mark(String);
 
 /// Empty files, named by digests, for the marks and for the verified texts. They outlive the proxy,
 /// because its restart ends turns too.
-pub struct UnprovedTexts(RecentFiles);
+pub(crate) struct UnprovedTexts(RecentFiles);
 
 /// Returns a message's text, which may be in parts.
 fn text_of(value: &Value) -> String {
@@ -61,17 +61,17 @@ impl Mark {
 }
 
 impl UnprovedTexts {
-    pub fn open(state: &Path) -> Result<Self, StartError> {
+    pub(crate) fn open(state: &Path) -> Result<Self, StartError> {
         RecentFiles::open(&state.join("streams")).map(Self)
     }
 
     /// Call this before any text of the turn reaches its client.
-    pub fn mark(&self, mark: &Mark) -> Result<(), ClientError> {
+    pub(crate) fn mark(&self, mark: &Mark) -> Result<(), ClientError> {
         self.0.touch(&mark.0).map_err(unusable)
     }
 
     /// Records the texts of a turn as verified, and removes its mark.
-    pub fn record(
+    pub(crate) fn record(
         &self,
         verified: &VerifiedResponse,
         mark: Option<&Mark>,
@@ -86,7 +86,7 @@ impl UnprovedTexts {
     }
 
     /// Refuses a request in which a marked question has an answer that was never verified.
-    pub fn check(&self, body: &RawObject) -> Result<(), ClientError> {
+    pub(crate) fn check(&self, body: &RawObject) -> Result<(), ClientError> {
         let names = self.0.names().map_err(unusable)?;
         let marked: BTreeSet<&str> = (names.iter())
             .filter_map(|name| Some(name.split_once('-')?.0))

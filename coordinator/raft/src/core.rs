@@ -388,7 +388,7 @@ impl Core {
     /// Returns whether this member is the leader in `term`, even if it has not applied an entry of
     /// that term yet.
     #[must_use]
-    pub fn leads_in(&self, term: u64) -> bool {
+    pub(crate) fn leads_in(&self, term: u64) -> bool {
         self.node.raft.state == StateRole::Leader && self.node.raft.term == term
     }
 

@@ -187,7 +187,7 @@ impl Log {
     }
 
     /// Returns whether a peer is waiting for a newer snapshot, and clears the flag.
-    pub fn take_snapshot_request(&self) -> bool {
+    pub(crate) fn take_snapshot_request(&self) -> bool {
         self.snapshot_requested.take()
     }
 }

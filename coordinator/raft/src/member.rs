@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Maximum number of coordinators in a cluster. More than seven make consensus slower, not safer.
 pub const MAX_MEMBERS: usize = 7;
 /// Maximum number of removed members that a cluster remembers: one a week for twenty years.
-pub const MAX_REMOVED: usize = 1024;
+pub(crate) const MAX_REMOVED: usize = 1024;
 /// Maximum length of a member's `host:port`. A DNS name has up to 253 bytes.
-pub const MAX_MEMBER_ADDRESS_BYTES: usize = obelysk_protocol::wire::MAX_ADDRESS_BYTES;
+pub(crate) const MAX_MEMBER_ADDRESS_BYTES: usize = obelysk_protocol::wire::MAX_ADDRESS_BYTES;
 
 /// All members in the configuration by id, including learners.
 pub type Members = BTreeMap<u64, Member>;

@@ -119,7 +119,7 @@ impl Core {
 
     /// Returns whether a member was removed. A removed member cannot rejoin.
     #[must_use]
-    pub fn was_removed(&self, id: u64) -> bool {
+    pub(crate) fn was_removed(&self, id: u64) -> bool {
         self.removed.contains(&id)
     }
 

@@ -36,7 +36,7 @@ const CHECKSUM_BYTES: usize = 16;
 /// Size of the page cache. It can be small, because the log is read once and then held in memory.
 const CACHE_BYTES: usize = 1 << 20;
 /// Name of the log file in a coordinator's folder.
-pub const LOG_FILE: &str = "log.redb";
+pub(crate) const LOG_FILE: &str = "log.redb";
 
 /// The reason that a log cannot be opened or written. Any such error stops the member.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

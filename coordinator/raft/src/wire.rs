@@ -20,7 +20,7 @@ pub const MAX_SNAPSHOT_BYTES: usize = 128 << 20;
 /// Maximum size of a message: a snapshot plus its envelope.
 pub const MAX_MESSAGE_BYTES: usize = MAX_SNAPSHOT_BYTES + (64 << 10);
 /// Maximum number of entries in one message. The `raft` crate fills messages to half a MiB.
-pub const MAX_MESSAGE_ENTRIES: usize = 16 << 10;
+pub(crate) const MAX_MESSAGE_ENTRIES: usize = 16 << 10;
 /// Upper bound on log indices and terms. At one per microsecond, reaching it takes two thousand
 /// years.
 pub const MAX_COUNT: u64 = 1 << 56;

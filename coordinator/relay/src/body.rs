@@ -16,7 +16,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(300);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A request body of at most `limit` bytes.
-pub struct BodyReader {
+pub(crate) struct BodyReader {
     stream: BodyDataStream,
     /// The `Content-Length`, if the client sent one.
     declared: Option<u64>,
@@ -26,7 +26,7 @@ pub struct BodyReader {
 }
 
 impl BodyReader {
-    pub fn new(body: Body, limit: u32) -> Self {
+    pub(crate) fn new(body: Body, limit: u32) -> Self {
         Self {
             declared: body.size_hint().exact(),
             stream: body.into_data_stream(),
@@ -37,7 +37,7 @@ impl BodyReader {
     }
 
     /// Reads until it has at least `min_bytes` bytes. It returns fewer only at the body's end.
-    pub async fn read(&mut self, min_bytes: usize) -> Result<Vec<u8>, RequestError> {
+    pub(crate) async fn read(&mut self, min_bytes: usize) -> Result<Vec<u8>, RequestError> {
         let interrupted =
             || RequestError::Invalid("the body was cut off or too slow: send it again".to_owned());
         let mut bytes = Vec::new();
@@ -63,7 +63,7 @@ impl BodyReader {
     }
 
     /// Parses the body as JSON. Keep the permit for as long as the value is in memory.
-    pub async fn json<'a, T: DeserializeOwned>(
+    pub(crate) async fn json<'a, T: DeserializeOwned>(
         &mut self,
         budget: &'a Semaphore,
     ) -> Result<(T, SemaphorePermit<'a>), RequestError> {
@@ -84,7 +84,7 @@ impl BodyReader {
 
     /// Discards the rest of the body. Closing a connection with unread bytes resets it, and the
     /// client would then never see the error.
-    pub async fn finish(mut self) {
+    pub(crate) async fn finish(mut self) {
         let discard = async { while let Some(Ok(_)) = self.stream.next().await {} };
         let _ = timeout(DISCARD_TIMEOUT, discard).await;
     }

@@ -31,7 +31,7 @@ pub trait Forwarder: Send {
 }
 
 /// Makes every waiting or failed report due now. An operator restarts after funding the key.
-pub fn retry_all(storage: &Storage) -> Result<(), RequestError> {
+pub(crate) fn retry_all(storage: &Storage) -> Result<(), RequestError> {
     for entry in storage.index.forwards()? {
         if entry.unix_s > 0
             && let Some(report) = storage.index.report(&entry.id)?
@@ -47,7 +47,7 @@ pub fn retry_all(storage: &Storage) -> Result<(), RequestError> {
 }
 
 /// Makes one attempt for each report that is due.
-pub fn forward_due(
+pub(crate) fn forward_due(
     storage: &Storage,
     forwarder: &dyn Forwarder,
     now_unix_s: u64,

@@ -19,7 +19,7 @@ const FORMAT: &str = "obelysk.relay-index/1";
 /// Size of redb's page cache. Its default of 1 GiB would dominate the relay's memory.
 const CACHE_BYTES: usize = 8 << 20;
 /// Maximum number of reports on a page.
-pub const PAGE_REPORTS: usize = 50;
+pub(crate) const PAGE_REPORTS: usize = 50;
 /// A page ends early once it has this many files, which bounds the size of a response.
 const PAGE_FILES: usize = 4096;
 
@@ -208,7 +208,7 @@ impl Index {
     }
 
     /// Records a member's key, and forgets any other key of that member.
-    pub fn set_member_key(
+    pub(crate) fn set_member_key(
         &self,
         member: &crate::Member,
         key_hash: &str,

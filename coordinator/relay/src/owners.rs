@@ -127,7 +127,7 @@ impl Owners {
 
 /// Returns a member's key. It derives from a secret seed that the member sends each time, so the
 /// member always gets the same key although the relay stores only its hash.
-pub fn issue_member_key(
+pub(crate) fn issue_member_key(
     index: &Index,
     member: &Member,
     seed: Id<32>,

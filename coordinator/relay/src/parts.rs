@@ -92,7 +92,7 @@ impl Parts {
     }
 }
 
-pub fn is_age_file(start: &[u8]) -> bool {
+pub(crate) fn is_age_file(start: &[u8]) -> bool {
     AGE_HEADERS.iter().any(|header| start.starts_with(header))
 }
 

@@ -92,7 +92,7 @@ pub enum ForwardingState {
 impl NewReport {
     /// Validates the announcement and turns it into a record. The id is a digest of the owner and
     /// the announcement, so a client that crashed finds its upload by announcing it again.
-    pub fn into_report(self, owner: &str, now_unix_s: u64) -> Result<Report, RequestError> {
+    pub(crate) fn into_report(self, owner: &str, now_unix_s: u64) -> Result<Report, RequestError> {
         self.validate().map_err(RequestError::Invalid)?;
         let files = self.files.iter();
         let files: Vec<_> = files.map(|f| json!([f.name, f.size, f.sha256])).collect();

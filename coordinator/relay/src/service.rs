@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 
 /// Maximum number of storage operations at a time. It is far below the size of tokio's pool of
 /// blocking threads, because each operation needs a second thread for the blob store.
-pub const MAX_OPERATIONS: usize = 32;
+pub(crate) const MAX_OPERATIONS: usize = 32;
 
 pub struct Service {
     pub url: String,
@@ -57,14 +57,14 @@ impl Service {
             .await
     }
 
-    pub fn wake_forwarder(&self) {
+    pub(crate) fn wake_forwarder(&self) {
         // A full channel already holds a signal, and a closed one means that forwarding is off.
         let _ = self.forward_signal.try_send(());
     }
 }
 
 /// Returns the key in the marketplace's header, or else the bearer token.
-pub fn presented_key(headers: &HeaderMap) -> Option<String> {
+pub(crate) fn presented_key(headers: &HeaderMap) -> Option<String> {
     let key = headers.get("x-api-key").and_then(|key| key.to_str().ok());
     key.or_else(|| bearer(headers)).map(str::to_owned)
 }

@@ -273,7 +273,7 @@ impl Storage {
     }
 
     /// Makes the next sweep look for unused blobs.
-    pub fn request_collection(&self) {
+    pub(crate) fn request_collection(&self) {
         self.may_have_garbage.store(true, Ordering::SeqCst);
     }
 

@@ -47,12 +47,6 @@ impl std::fmt::Debug for Handle {
 }
 
 impl Handle {
-    /// Sets the number of nodes that are busy with generation stages. The desired node count
-    /// reported to an autoscaler includes them.
-    pub fn set_generating_nodes(&self, nodes: u32) {
-        self.shared.observer.set_generating_nodes(nodes);
-    }
-
     /// Returns `host:port#fingerprint`, for nodes and clients.
     #[must_use]
     pub fn address(&self) -> &str {

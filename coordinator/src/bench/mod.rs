@@ -7,8 +7,8 @@ pub mod spans;
 pub use layers::{HybridLayer, InvalidOptions, RandomLayers, blank_registration, parse_shape};
 
 use obelysk_model::infer::{InferError, generate_batch};
-use obelysk_node::{NodeBackend, NodeSuite};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_runtime::{NodeBackend, NodeSuite};
 use obelysk_shard::job::LoadedModel;
 
 /// A model that the CPU proves.

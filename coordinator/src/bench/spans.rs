@@ -1,7 +1,7 @@
 //! Records the self time of tracing spans by name, that is, each span's time excluding its child
 //! spans.
 
-use obelysk_node::usage;
+use obelysk_net::usage;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};

@@ -50,7 +50,7 @@ pub struct Cli {
     /// Transport for connecting to a coordinator or listening as one: `udp`, `tcp`, or `auto` for
     /// UDP with a fallback to TCP [default: $OBELYSK_TRANSPORT, else auto].
     #[arg(long, global = true)]
-    pub transport: Option<obelysk_node::transport::Transport>,
+    pub transport: Option<obelysk_net::transport::Transport>,
     /// The command to run.
     #[command(subcommand)]
     pub command: Command,

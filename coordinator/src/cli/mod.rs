@@ -210,7 +210,7 @@ fn print_failure(out: &Out, failure: &Failure) {
 fn log_to_stderr(default_filter: &str, format: LogFormat) {
     let default_filter = format!(
         "{default_filter},quinn=error,rustls=error,{}=info,{}=info",
-        obelysk_node::transport::FALLBACK_LOG_TARGET,
+        obelysk_net::transport::FALLBACK_LOG_TARGET,
         heartbeat::LOG_TARGET
     );
     let filter =

@@ -5,10 +5,10 @@ use super::{
 };
 use crate::Admissions;
 use obelysk_model::infer::products::ProductCache;
-use obelysk_node::ModelFolder;
-use obelysk_node::backoff::Backoff;
-use obelysk_node::watch::WatchExt as _;
+use obelysk_net::backoff::Backoff;
+use obelysk_net::watch::WatchExt as _;
 use obelysk_runtime::error::Error;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use std::io;
 use std::net::Shutdown;
 use std::os::fd::OwnedFd;

@@ -1,14 +1,14 @@
 //! Has a coordinator's nodes compress and wrap the proofs that it submits.
 
 use obelysk_gates::compressed::{Statement, WrappedProof};
-use obelysk_node::identity::Id;
-use obelysk_node::job_bytes::JobSpec;
+use obelysk_net::identity::Id;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_runtime::compression;
 use obelysk_runtime::host::LogHost;
 use obelysk_runtime::models::home::HomeFolder;
+use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_sdk::{CompressOptions, Error};
 use obelysk_starknet::ChainError;
 use obelysk_starknet::submit::ChainModel;

@@ -355,7 +355,7 @@ impl Chain {
     ///
     /// # Errors
     /// Fails if the node is unreachable.
-    pub async fn class_hash_at(&self, address: Felt) -> Result<Option<Felt>, ChainError> {
+    pub(crate) async fn class_hash_at(&self, address: Felt) -> Result<Option<Felt>, ChainError> {
         self.class_hash_in(address, CURRENT_STATE).await
     }
 

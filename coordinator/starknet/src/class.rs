@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Maximum length of a class's Sierra program that the network accepts, in felts.
-pub const MAX_SIERRA_FELTS: usize = 81_920;
+pub(crate) const MAX_SIERRA_FELTS: usize = 81_920;
 /// Maximum size of a compiled file. The network's own limit for a class is 4 MB.
 const MAX_FILE_BYTES: u64 = 32 << 20;
 
@@ -83,7 +83,7 @@ impl Artifact {
 
     /// Returns the compiled class (CASM) hash. It uses Blake2s, as Starknet 0.14.1 and later
     /// require.
-    pub fn casm_hash(&self) -> Felt {
+    pub(crate) fn casm_hash(&self) -> Felt {
         self.casm_hash
     }
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 /// Environment variable with the path of the `starknet-devnet` binary.
 pub const PROGRAM: &str = "OBELYSK_DEVNET";
 /// Environment variable that makes tests fail instead of being skipped when the binary is missing.
-pub const REQUIRED: &str = "REQUIRE_DEVNET";
+pub(crate) const REQUIRED: &str = "REQUIRE_DEVNET";
 /// Class of the predeployed accounts.
 const ACCOUNT_CLASS_JSON: &[u8] =
     include_bytes!("../../../protocol/cairo/artifacts/account.sierra.json");

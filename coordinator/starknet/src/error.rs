@@ -393,7 +393,7 @@ pub enum ChainError {
 impl ChainError {
     /// Returns whether this error could mean that the step was already done under another journal.
     /// This applies to contracts that reject repeated calls.
-    pub fn may_be_done(&self) -> bool {
+    pub(crate) fn may_be_done(&self) -> bool {
         matches!(
             self,
             Self::WouldRevert { .. } | Self::Reverted { .. } | Self::SameCalls { .. }

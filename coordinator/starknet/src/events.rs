@@ -190,7 +190,7 @@ impl Chain {
 
     /// Returns a page of the contract's events in a range of blocks. `token` is
     /// the continuation token of the previous page.
-    pub fn events_in(
+    pub(crate) fn events_in(
         &self,
         contract: Felt,
         blocks: RangeInclusive<u64>,

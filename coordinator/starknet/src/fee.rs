@@ -103,7 +103,8 @@ impl Bounds {
 
     /// Like [`Self::around`], but without the L2 gas cap: a declaration is limited only by the
     /// account's balance.
-    pub fn around_declaration(estimate: &FeeEstimate) -> Self {
+    #[cfg(test)]
+    pub(crate) fn around_declaration(estimate: &FeeEstimate) -> Self {
         Bid::default().add_margins(&Self::without_margins(estimate), u64::MAX)
     }
 

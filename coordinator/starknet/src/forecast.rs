@@ -190,7 +190,7 @@ impl Forecast {
 
     /// Returns the number of transactions through a paymaster, or from an account that is charged
     /// by Cairo steps.
-    pub fn transactions_for_any_account(&self) -> usize {
+    pub(crate) fn transactions_for_any_account(&self) -> usize {
         self.carried_transactions
             .unwrap_or_else(|| self.transactions())
     }

@@ -54,7 +54,7 @@ impl Header {
     }
 
     /// Returns whether the journal at `path` starts with this header.
-    pub fn matches_file(&self, path: &Path) -> bool {
+    pub(crate) fn matches_file(&self, path: &Path) -> bool {
         let line = File::open(path).ok().and_then(|file| {
             BufReader::new(file.take(MAX_HEADER_BYTES))
                 .lines()

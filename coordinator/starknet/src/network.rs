@@ -76,7 +76,7 @@ impl Network {
     /// Returns the block explorer URL of a transaction, or `None` if the network has no public
     /// explorer.
     #[must_use]
-    pub fn explorer(&self, hash: Felt) -> Option<String> {
+    pub(crate) fn explorer(&self, hash: Felt) -> Option<String> {
         self.public_network()
             .map(|public| format!("{}/tx/{hash:#x}", public.explorer))
     }
@@ -84,14 +84,14 @@ impl Network {
     /// Returns the block explorer URL of a contract or an account, or `None` if the network has no
     /// public explorer.
     #[must_use]
-    pub fn contract_page(&self, address: Felt) -> Option<String> {
+    pub(crate) fn contract_page(&self, address: Felt) -> Option<String> {
         self.public_network()
             .map(|public| format!("{}/contract/{address:#x}", public.explorer))
     }
 
     /// Returns the URL of a public RPC node that needs no access key, if the network has one.
     #[must_use]
-    pub fn public_node(&self) -> Option<String> {
+    pub(crate) fn public_node(&self) -> Option<String> {
         // This is sncast's default provider.
         self.public_name()
             .map(|name| format!("https://api.zan.top/public/starknet-{name}/rpc/v0_10"))

@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 
 /// Class hash of OpenZeppelin's account 1.0.0, which is declared on all networks. Its constructor
 /// takes a public key.
-pub const CLASS: Felt =
+pub(crate) const CLASS: Felt =
     Felt::from_hex_unchecked("0x5b4b537eaa2399e3aa99c4e2e0208ebd6c71bc1467938cd52c798c601e43564");
 const LABEL: &str = "deploying the account";
 /// Interval between polls of the transaction's status.

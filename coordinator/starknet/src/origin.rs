@@ -46,7 +46,7 @@ pub enum Role {
 impl Role {
     /// Returns the role of a class from this release or an earlier one, or `None` for any other
     /// class.
-    pub fn from_class(class: Felt) -> Option<Self> {
+    pub(crate) fn from_class(class: Felt) -> Option<Self> {
         let is_verifier = [VERIFIER.class, COMPRESSED_VERIFIER.class].contains(&class)
             || EARLIER_VERIFIERS.contains(&class);
         is_verifier

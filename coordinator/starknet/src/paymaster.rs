@@ -16,7 +16,7 @@ use starknet_rust_core::types::Felt;
 pub const KEY: &str = "OBELYSK_PAYMASTER_KEY";
 /// Environment variable that selects who pays when there is an API key: `sponsored` (the paymaster)
 /// or `default` (the account).
-pub const MODE: &str = "OBELYSK_PAYMASTER_MODE";
+pub(crate) const MODE: &str = "OBELYSK_PAYMASTER_MODE";
 /// HTTP header for the API key.
 const KEY_HEADER: &str = "x-paymaster-api-key";
 
@@ -77,7 +77,7 @@ impl Paymaster {
     }
 
     /// Returns whether the paymaster sponsors the fees.
-    pub const fn is_sponsored(&self) -> bool {
+    pub(crate) const fn is_sponsored(&self) -> bool {
         self.sponsored
     }
 

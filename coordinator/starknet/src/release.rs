@@ -15,10 +15,10 @@ use std::path::Path;
 pub const VERIFIER_ADDRESS: &str =
     "0x6515d620b8597daf04bc17c57f4773691f0e1daf1f21c8963e1ac05785e95e3";
 /// Address of [`COMPRESSED_VERIFIER`] on every network where it is deployed.
-pub const COMPRESSED_ADDRESS: &str =
+pub(crate) const COMPRESSED_ADDRESS: &str =
     "0xd137ab535dfe104e5d93933a0f54117abf12fca54bc8ed18e97577c73b6de7";
 /// The contract that verifies compressed proofs, of all default registrations.
-pub const COMPRESSED_VERIFIER: Contract = Contract::new(
+pub(crate) const COMPRESSED_VERIFIER: Contract = Contract::new(
     "compressed",
     "compressed",
     "0xd0a8acce7488a4dad0e94c5ccdb952974839b3e0c6298ff57ca892fa722563",
@@ -35,7 +35,7 @@ pub const ANSWERS: Contract = Contract::new(
     265_000_000,
 );
 /// The contracts that compressed proofs need, in the order in which they are published.
-pub const COMPRESSED_CONTRACTS: &[Contract] = &[COMPRESSED_VERIFIER, ACCOUNT];
+pub(crate) const COMPRESSED_CONTRACTS: &[Contract] = &[COMPRESSED_VERIFIER, ACCOUNT];
 /// Those contracts and [`ANSWERS`], in the order in which they are published.
 pub(crate) const ANSWERS_CONTRACTS: &[Contract] = &[COMPRESSED_VERIFIER, ANSWERS, ACCOUNT];
 /// The contract that verifies the whole proofs of models that are registered with Poseidon.
@@ -122,7 +122,10 @@ pub(crate) fn with_libraries(contracts: &[Contract]) -> impl Iterator<Item = &Co
 ///
 /// # Errors
 /// Fails if the node is unreachable.
-pub async fn missing_libraries(chain: &Chain, class: Felt) -> Result<Vec<Contract>, ChainError> {
+pub(crate) async fn missing_libraries(
+    chain: &Chain,
+    class: Felt,
+) -> Result<Vec<Contract>, ChainError> {
     let mut missing = Vec::new();
     for library in libraries(class) {
         if !chain.is_declared(library.class).await? {

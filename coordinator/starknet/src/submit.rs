@@ -351,7 +351,7 @@ impl Submission {
 
     /// Redirects all calls of the submission to `contract`.
     #[must_use]
-    pub fn with_contract(mut self, contract: Felt) -> Self {
+    pub(crate) fn with_contract(mut self, contract: Felt) -> Self {
         self.steps
             .iter_mut()
             .chain(&mut self.fullest)

@@ -21,7 +21,7 @@ use std::sync::Arc;
 /// The network's calldata limit per transaction in felts, including the account's call encoding.
 pub const MAX_CALLDATA: usize = 5_000;
 /// Number of felts that precede the data of each call: address, selector and length.
-pub const CALL_OVERHEAD: usize = 3;
+pub(crate) const CALL_OVERHEAD: usize = 3;
 
 /// One call of a contract.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,7 +62,7 @@ pub fn encode(calls: &[Call]) -> Vec<Felt> {
 ///
 /// # Errors
 /// Returns `TooManyFelts` with the given label.
-pub fn check_felts(label: &str, felts: usize) -> Result<(), ChainError> {
+pub(crate) fn check_felts(label: &str, felts: usize) -> Result<(), ChainError> {
     if felts <= MAX_CALLDATA {
         return Ok(());
     }

@@ -4,11 +4,11 @@
 use crate::journeys::cluster::{Cluster, Machine, wait_until};
 use crate::onchain::TestChain;
 use crate::toy::folder_contents;
-use obelysk_node::identity::{Credential, Id};
-use obelysk_node::service;
-use obelysk_node::service::task_jobs::NODE_SERVICE;
-use obelysk_node::service::tasks::{Blob, Order, Report, Resources};
-use obelysk_node::transport::{connect, read_message, write_message};
+use obelysk_net::identity::{Credential, Id};
+use obelysk_net::service;
+use obelysk_net::service::task_jobs::NODE_SERVICE;
+use obelysk_net::service::tasks::{Blob, Order, Report, Resources};
+use obelysk_net::transport::{connect, read_message, write_message};
 use obelysk_protocol::wire::{BlobRef, Message, NodeHello};
 use serde_json::{Value, json};
 use std::fs;

@@ -26,14 +26,14 @@ use crate::toy::{RunOutput, Snapshot, TestHome};
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
 use obelysk_model::tiny::{self, Family, Options, Variant};
 use obelysk_model::{StoredModel, WeightSource};
-use obelysk_node::ModelFolder;
-use obelysk_node::identity::Credential;
-use obelysk_node::service::Dialer;
-use obelysk_node::service::accounts::{self, Usage};
-use obelysk_node::service::generate::{self, Prompt, Request, Update};
-use obelysk_node::service::score::{self, Scoring};
-use obelysk_node::transport::ClientIdentity;
+use obelysk_net::identity::Credential;
+use obelysk_net::service::Dialer;
+use obelysk_net::service::accounts::{self, Usage};
+use obelysk_net::service::generate::{self, Prompt, Request, Update};
+use obelysk_net::service::score::{self, Scoring};
+use obelysk_net::transport::ClientIdentity;
 use obelysk_protocol::transcript::Blake2s;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use serde_json::{Value, json};
 use std::process::Stdio;
 use std::sync::LazyLock;
@@ -474,7 +474,7 @@ fn generation_and_scoring_survive_a_killed_stage_and_a_restarted_coordinator() {
     cluster.wait_for_placement(2);
 
     let mut dialer = cluster.dialer();
-    let model: obelysk_node::identity::Id<32> =
+    let model: obelysk_net::identity::Id<32> =
         expected["model_id"].as_str().unwrap().parse().unwrap();
     let mut request = Request::new(
         model.0,

@@ -1,11 +1,10 @@
 //! Tests on the stand-in driver how a node's engine measures its GPU, and tests it again.
 
 use crate::stand_in::stand_in;
-use obelysk_cuda::CudaBackend;
-use obelysk_cuda::Device as _;
 use obelysk_cuda::gpu::Gpu;
-use obelysk_node::engine::WorkRequest;
-use obelysk_node::{CacheLimits, SuiteEngine, WorkKind, calibration};
+use obelysk_cuda::{CudaBackend, Device as _};
+use obelysk_net::engine::{WorkKind, WorkRequest};
+use obelysk_node::{CacheLimits, SuiteEngine, calibration};
 use obelysk_test_driver::{Setting, own_folder, set_faults};
 use std::path::Path;
 use std::process::Command;

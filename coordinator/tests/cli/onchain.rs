@@ -8,9 +8,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use obelysk_model::toy::{self, DecoderToy};
-use obelysk_node::NodeBackend;
 use obelysk_protocol::transcript::Poseidon252;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_runtime::NodeBackend;
 use obelysk_shard::registration::register;
 use obelysk_starknet::class::Artifact;
 use obelysk_starknet::deploy::{self, Deployment};

@@ -6,8 +6,8 @@ use crate::nodes::{coordinator, node, token};
 use crate::replication::wait_until;
 use crate::toy::TestHome;
 use crate::upstream::{InexactEngine, decoder_home};
-use obelysk_node::identity::Credential;
-use obelysk_node::service::Dialer;
+use obelysk_net::identity::Credential;
+use obelysk_net::service::Dialer;
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 

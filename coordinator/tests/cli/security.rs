@@ -6,13 +6,12 @@ use crate::toy::{TestHome, with_trees};
 use obelysk_model::import::ModelConfig;
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_model::{preset, validate};
-use obelysk_protocol::circuit::Segments;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment::Circuit;
-use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence, build, exp_tables};
+use obelysk_protocol::circuit::{PublicInput, Sampling, Segments, Sequence, build, exp_tables};
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252, Transcript, pow_ok};
 use obelysk_protocol::verifier::aggregate::{
-    self, ForkSeeds, SegmentBoundaries, SegmentInstance, Statement, absorb_closing, absorb_roots,
+    ForkSeeds, SegmentBoundaries, SegmentInstance, Statement, absorb_closing, absorb_roots,
     segment_fork,
 };
 use obelysk_protocol::verifier::boundary::input_for_segment;

@@ -9,7 +9,7 @@ use crate::served_chains::{
     state, text,
 };
 use crate::toy::{RunOutput, TestHome};
-use obelysk_node::identity::write_private;
+use obelysk_net::identity::write_private;
 use obelysk_test_support::bucket::{BUCKET, BucketServer, KEY_ID, SECRET};
 use serde_json::{Value, json};
 use std::path::Path;

@@ -11,7 +11,7 @@ use crate::toy::{RunOutput, TestHome};
 use crate::upstream::{InexactEngine, audit, decoder_home};
 use obelysk_endpoint::audit::{self as audits, AnswerError, Finding, Report};
 use obelysk_endpoint::log;
-use obelysk_node::ModelFolder;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use serde_json::{Value, json};
 
 pub fn json_format(schema: &Value) -> Value {

@@ -2,7 +2,7 @@
 //! that printed commands survive any file name.
 
 use crate::toy::TestHome;
-use obelysk_node::identity::write_private;
+use obelysk_net::identity::write_private;
 
 fn utf16(text: &str) -> Vec<u8> {
     let marked = format!("\u{feff}{text}");

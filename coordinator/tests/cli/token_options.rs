@@ -4,8 +4,8 @@
 use crate::endpoint::{Server, chat_request};
 use crate::toy::TestHome;
 use crate::upstream::{audit, decoder_home, events, fetch_proof};
-use obelysk_node::ModelFolder;
 use obelysk_protocol::verifier::{CompletionScore, VerifyOptions, verify};
+use obelysk_runtime::models::model_folder::ModelFolder;
 use serde_json::{Value, json};
 
 const CHAT: &str = "/v1/chat/completions";

@@ -2,9 +2,9 @@
 //! that run the binary.
 
 use obelysk_model::{IntegerModel, toy};
-use obelysk_node::{NodeBackend, NodeSuite};
 use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_runtime::{NodeBackend, NodeSuite};
 use obelysk_sdk::{Event, Home, RegisterOptions, Trees};
 use obelysk_shard::registration::{register, register_groups};
 use serde_json::{Value, json};

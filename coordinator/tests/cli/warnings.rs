@@ -2,10 +2,11 @@
 //! change while they are read.
 
 use crate::toy::TestHome;
-use obelysk_node::{ModelFolder, local_prover};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
 use obelysk_protocol::verifier::mode::Mode;
+use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_runtime::proving::local_prover;
 use serde_json::{Value, json};
 use std::fs;
 use std::io::Write as _;

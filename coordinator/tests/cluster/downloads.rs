@@ -16,23 +16,22 @@ use obelysk_coordinator::{
 };
 use obelysk_model::fetch::space::RESERVE_BYTES;
 use obelysk_model::toy::{Shape, model_with_shape};
-use obelysk_netem::{Faults, UdpRelay};
-use obelysk_node::engine::{Engine, WorkKind, WorkOutput, WorkRequest};
-use obelysk_node::identity::{Credential, NodeKey, enrol, send_request};
-use obelysk_node::job_bytes::JobSpec;
-use obelysk_node::model_cache::ModelStorage;
-use obelysk_node::models::{ModelFile, ModelManifest};
-use obelysk_node::transport::{
+use obelysk_net::engine::{Engine, WorkKind, WorkOutput, WorkRequest};
+use obelysk_net::identity::{Credential, IdentityStore, NodeKey, Token, enrol, send_request};
+use obelysk_net::models::{ModelFile, ModelManifest};
+use obelysk_net::transport::{
     MemorySource, PartialBlobs, connect, connection_error, fetch_part, offer, read_message,
     write_message,
 };
-use obelysk_node::{
-    IdentityStore, Leave, ModelFolder, Node, NodeBackend, NodeSettings, NodeSuite, ProverEngine,
-    Token,
-};
+use obelysk_netem::{Faults, UdpRelay};
+use obelysk_node::model_cache::ModelStorage;
+use obelysk_node::{Leave, Node, NodeSettings, ProverEngine};
 use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::wire::{BlobRef, Message, ModelPublish, ModelsAfter, NodeHello};
+use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_runtime::proving::job_bytes::JobSpec;
+use obelysk_runtime::{NodeBackend, NodeSuite};
 use obelysk_shard::local;
 use obelysk_shard::registration::{group_tree_path, register_groups};
 use obelysk_test_support::bucket::BucketServer;

@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use crate::loopback::{Outcome, admissions, config, prove_on};
 use obelysk_coordinator::{Coordinator, CoordinatorConfig, CoordinatorState, Handle, SuiteChecker};
-use obelysk_node::engine::{Engine, WorkRequest};
-use obelysk_node::job_bytes::JobSpec;
-use obelysk_node::{ModelFolder, NodeBackend, SuiteEngine};
+use obelysk_net::engine::{Engine, WorkRequest};
+use obelysk_node::SuiteEngine;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_runtime::NodeBackend;
+use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_shard::local;
 use tempfile::TempDir;
 

@@ -12,16 +12,15 @@ use crate::loopback::{
 };
 use crate::toy::{MODEL, Toy, expected_proof, spec, toy};
 use obelysk_coordinator::{Coordinator, Handle, ProofChecker};
-use obelysk_node::engine::{
+use obelysk_net::engine::{
     CheckError, Checker, Engine, EngineError, GroupChecker, Trial, WorkKind, WorkOutput,
     WorkRequest,
 };
-use obelysk_node::error::{NodeError, TransportError};
-use obelysk_node::watch::WatchExt as _;
-use obelysk_node::{
-    ExitReason, Leave, Node, NodeBackend, NodeSettings, NodeSuite, ProverEngine, calibration,
-};
+use obelysk_net::error::{NodeError, TransportError};
+use obelysk_net::watch::WatchExt as _;
+use obelysk_node::{ExitReason, Leave, Node, NodeSettings, ProverEngine, calibration};
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::{NodeBackend, NodeSuite};
 
 /// Id of the toy's calibration model.
 pub const CALIBRATION_MODEL: [u8; 32] = [9; 32];
@@ -252,7 +251,7 @@ async fn the_real_calibration_is_passed_in_time() {
         NodeBackend::default(),
         [folder],
     ));
-    let cpu_time_before = obelysk_node::usage::cpu_time();
+    let cpu_time_before = obelysk_net::usage::cpu_time();
     let started = Instant::now();
     let node = tokio::spawn(Node::run_until(
         node_config("a"),
@@ -261,7 +260,7 @@ async fn the_real_calibration_is_passed_in_time() {
         std::future::pending(),
     ));
     wait_for_nodes(&handle, 1).await;
-    let cpu_spent = obelysk_node::usage::cpu_time() - cpu_time_before;
+    let cpu_spent = obelysk_net::usage::cpu_time() - cpu_time_before;
     println!(
         "calibrated in {:?}, with {cpu_spent:?} of CPU time for node and coordinator together",
         started.elapsed()

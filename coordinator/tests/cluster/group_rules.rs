@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::toy::contested_group;
 use crate::toy_groups::Cheat;
 use obelysk_coordinator::core::{Effect, Fact, Input, JobEvent, JobId, Needs, NodeId, State, Work};
-use obelysk_node::engine::{Verdict, WorkKind};
+use obelysk_net::engine::{Verdict, WorkKind};
 use obelysk_test_support::SplitMix64;
 
 /// A liar that keeps up a [`Cheat`].

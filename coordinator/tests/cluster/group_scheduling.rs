@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use obelysk_coordinator::core::{Effect, Fact, Input, JobId, NodeId, Policy, State, Work};
-use obelysk_node::{Verdict, WorkKind};
+use obelysk_net::engine::{Verdict, WorkKind};
 use obelysk_protocol::wire::BlobRef;
 use obelysk_test_support::SplitMix64;
 

@@ -13,19 +13,18 @@ use obelysk_coordinator::{Handle, Progress};
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::generate_batch;
 use obelysk_model::toy::{self, DecoderToy, Int16Toy, SMALL, Shape};
-use obelysk_node::engine::Piece;
-use obelysk_node::job_bytes::JobSpec;
-use obelysk_node::machine::MemoryBudget;
-use obelysk_node::{
-    CacheLimits, CheckError, Checker as _, Engine, ModelFolder, NodeBackend, NodeSuite,
-    ProverEngine, SuiteEngine, WorkKind, WorkRequest,
-};
+use obelysk_net::engine::{CheckError, Checker as _, Engine, Piece, WorkKind, WorkRequest};
+use obelysk_node::{CacheLimits, ProverEngine, SuiteEngine};
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::transcript::{HashSuite, Poseidon252};
 use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_runtime::machine::MemoryBudget;
+use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_runtime::proving::job_bytes::JobSpec;
+use obelysk_runtime::{NodeBackend, NodeSuite};
 use obelysk_shard::registration::register_groups;
 
 /// An encoder of two groups. Its head accepts any state, so a false one stays provable.

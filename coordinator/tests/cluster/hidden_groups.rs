@@ -4,8 +4,6 @@
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::generate_batch;
 use obelysk_model::toy::{self, Int16Toy};
-use obelysk_node::hidden::{GroupShare, Share};
-use obelysk_node::job_bytes::{Grant, JobSpec, Permit};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::field::{ONE, signed};
@@ -20,6 +18,8 @@ use obelysk_protocol::verifier::parsed::{assemble, read_proof};
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::text::{self, HiddenParts, TextOpening};
+use obelysk_runtime::proving::hidden::{GroupShare, Share};
+use obelysk_runtime::proving::job_bytes::{Grant, JobSpec, Permit};
 use obelysk_shard::group::{GroupProver, HiddenState, ProofSeed};
 use obelysk_shard::hiding::{self, HidingProver, ProofKeys, SharedKeys};
 use obelysk_shard::job::JobError;

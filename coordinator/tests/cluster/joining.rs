@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use obelysk_coordinator::Handle;
 use obelysk_coordinator::identity::Authority;
-use obelysk_node::CoordinatorAddress;
-use obelysk_node::error::{NodeError, TransportError};
-use obelysk_node::identity::{
+use obelysk_net::CoordinatorAddress;
+use obelysk_net::error::{NodeError, TransportError};
+use obelysk_net::identity::{
     Credential, JoinStatement, NodeKey, Token, enrol, probe, send_request, unix_now,
 };
-use obelysk_node::transport::quinn::{Connection, Endpoint};
-use obelysk_node::transport::{connect_alpn, connect_any, connect_over};
+use obelysk_net::transport::quinn::{Connection, Endpoint};
+use obelysk_net::transport::{connect_alpn, connect_any, connect_over};
 use obelysk_protocol::wire::{
     ALPN_JOIN, Enrol, Enrolled, MAX_ENROL_BYTES, Message, NodesAfter, Probe,
 };

@@ -10,9 +10,10 @@ use crate::toy::{MODEL, expected_proof, spec, toy};
 use obelysk_coordinator::consensus::{Consensus, Machine as _, Proposal, ProposeError, Role};
 use obelysk_coordinator::ledger::SharedLedger;
 use obelysk_coordinator::{Coordinator, CoordinatorState, submit_remote};
-use obelysk_node::engine::WorkRequest;
-use obelysk_node::watch::WatchExt as _;
-use obelysk_node::{IdentityStore, Node, NodeSettings};
+use obelysk_net::engine::WorkRequest;
+use obelysk_net::identity::IdentityStore;
+use obelysk_net::watch::WatchExt as _;
+use obelysk_node::{Node, NodeSettings};
 use tokio::sync::watch;
 
 /// A mock consensus log that commits after a short delay, and only if it is still the leader in the

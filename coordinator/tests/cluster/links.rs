@@ -10,16 +10,16 @@ use obelysk_coordinator::{CoordinatorError, Handle, JobResult, Progress};
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::generate_batch;
 use obelysk_model::toy::{self, Int16Toy};
-use obelysk_node::engine::links::is_state_missing;
-use obelysk_node::group_job::GroupJobSpec;
-use obelysk_node::machine::MemoryBudget;
-use obelysk_node::{
-    CacheLimits, Checker as _, Engine, NodeBackend, NodeSuite, ProverEngine, SuiteEngine, WorkKind,
-    WorkRequest, local_prover,
-};
+use obelysk_net::engine::links::is_state_missing;
+use obelysk_net::engine::{Checker as _, Engine, WorkKind, WorkRequest};
+use obelysk_node::{CacheLimits, ProverEngine, SuiteEngine};
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::verifier::Checkpoint;
+use obelysk_runtime::machine::MemoryBudget;
 use obelysk_runtime::proving::chain::{Answer, Chain, LinkLimits};
+use obelysk_runtime::proving::group_job::GroupJobSpec;
+use obelysk_runtime::proving::local_prover;
+use obelysk_runtime::{NodeBackend, NodeSuite};
 
 static MODEL: LazyLock<IntegerModel> = LazyLock::new(|| toy::int16(&Int16Toy::default()));
 /// The embedding with a layer, another layer, and the head, which has no state.

@@ -11,12 +11,14 @@ use obelysk_coordinator::{
     Admissions, Coordinator, CoordinatorConfig, CoordinatorError, Handle, JobResult, Progress,
     submit_remote,
 };
+use obelysk_net::CoordinatorAddress;
+use obelysk_net::engine::{Engine, EngineError, WorkKind, WorkOutput, WorkRequest};
+use obelysk_net::error::{NodeError, TransportError};
+use obelysk_net::identity::{IdentityStore, Token};
+use obelysk_net::transport::quinn::Connection;
+use obelysk_net::transport::{connect, connect_alpn, read_message};
 use obelysk_netem::{Faults, UdpRelay};
-use obelysk_node::engine::{Engine, EngineError, WorkKind, WorkOutput, WorkRequest};
-use obelysk_node::error::{NodeError, TransportError};
-use obelysk_node::transport::quinn::Connection;
-use obelysk_node::transport::{connect, connect_alpn, read_message};
-use obelysk_node::{CoordinatorAddress, ExitReason, IdentityStore, Node, NodeSettings, Token};
+use obelysk_node::{ExitReason, Node, NodeSettings};
 use obelysk_protocol::wire::{FrameHeader, MAX_CONTROL_BYTES, Message, MessageId, ResultAck};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;

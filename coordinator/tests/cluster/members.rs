@@ -8,15 +8,15 @@ use obelysk_coordinator::identity::{FileStorage, Storage};
 use obelysk_coordinator::{
     Admissions, Coordinator, CoordinatorConfig, Handle, Submitter, submit_remote_as,
 };
-use obelysk_node::error::TransportError;
-use obelysk_node::identity::{
-    Credential, NodeKey, enrol, new_admin, new_client, renew, send_request, unix_now,
+use obelysk_net::error::TransportError;
+use obelysk_net::identity::{
+    Credential, IdentityStore, NodeKey, enrol, new_admin, new_client, renew, send_request, unix_now,
 };
-use obelysk_node::transport::quinn::{Connection, Endpoint, RecvStream, SendStream};
-use obelysk_node::transport::{
+use obelysk_net::transport::quinn::{Connection, Endpoint, RecvStream, SendStream};
+use obelysk_net::transport::{
     connect, connection_error, read_message, with_close_reason, write_message,
 };
-use obelysk_node::{ExitReason, IdentityStore, Node, NodeSettings};
+use obelysk_node::{ExitReason, Node, NodeSettings};
 use obelysk_protocol::wire::{
     AdminsRevoke, ClientRevoke, ClientsAfter, Message, NodeDrain, NodeEvict, NodeHello, NodeState,
     NodesAfter, Refused, Renew, TokenNew, TokenRevoke,

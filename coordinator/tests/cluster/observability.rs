@@ -14,11 +14,12 @@ use obelysk_coordinator::server::{DONE, Entry, replay};
 use obelysk_coordinator::{
     Admissions, Coordinator, CoordinatorConfig, Handle, JobResult, Progress,
 };
-use obelysk_node::engine::{Engine, WorkKind, WorkRequest};
-use obelysk_node::error::TransportError;
-use obelysk_node::identity::send_request;
-use obelysk_node::transport::connect;
-use obelysk_node::{CoordinatorAddress, Node, NodeSettings};
+use obelysk_net::CoordinatorAddress;
+use obelysk_net::engine::{Engine, WorkKind, WorkRequest};
+use obelysk_net::error::TransportError;
+use obelysk_net::identity::send_request;
+use obelysk_net::transport::connect;
+use obelysk_node::{Node, NodeSettings};
 use obelysk_protocol::wire::{
     BlobRef, ItemPhase, JobItemsGet, JobLogAfter, JobState, JobsAfter, Message, StatusGet,
     WorkersAfter,
@@ -372,7 +373,7 @@ async fn only_administrators_can_query_jobs_nodes_and_work_items() {
     // A peer without an administrator's certificate is refused.
     let address: CoordinatorAddress = handle.address().parse().expect("valid address");
     let (_other, anonymous) = connect(&address, None).await.expect("connects");
-    let refused = obelysk_node::identity::send_request(
+    let refused = obelysk_net::identity::send_request(
         &anonymous,
         &Message::StatusGet(StatusGet { unix_s: 0 }),
     )

@@ -18,9 +18,11 @@ use obelysk_coordinator::ledger::SharedLedger;
 use obelysk_coordinator::{
     Admissions, Blobs, Coordinator, CoordinatorConfig, CoordinatorState, submit_remote,
 };
-use obelysk_node::engine::{WorkKind, WorkRequest};
-use obelysk_node::transport::{CLOSE_DONE, connect, fetch, read_message, store, write_message};
-use obelysk_node::{CoordinatorAddress, IdentityStore, Node, NodeSettings};
+use obelysk_net::CoordinatorAddress;
+use obelysk_net::engine::{WorkKind, WorkRequest};
+use obelysk_net::identity::IdentityStore;
+use obelysk_net::transport::{CLOSE_DONE, connect, fetch, read_message, store, write_message};
+use obelysk_node::{Node, NodeSettings};
 use obelysk_protocol::wire::{BlobRef, ClientHello, JobDone, Message, SubmitOnce};
 use obelysk_test_support::bucket::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
 
@@ -484,7 +486,7 @@ fn file_based_authority_and_registry_are_migrated() {
     assert_eq!(
         (
             migrated_admissions.cluster(),
-            migrated_admissions.tokens_after(obelysk_node::identity::Id([0; 16]), 9)
+            migrated_admissions.tokens_after(obelysk_net::identity::Id([0; 16]), 9)
         ),
         (cluster, vec![token])
     );

@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use obelysk_coordinator::{Coordinator, CoordinatorConfig, Handle};
-use obelysk_node::engine::WorkRequest;
-use obelysk_node::identity::{Credential, new_client, send_request};
-use obelysk_node::service::jobs::{self, JobState, Submission};
-use obelysk_node::service::{Dialer, ServiceError, accounts};
-use obelysk_node::transport::{CLOSE_DONE, connect, read_message, store, write_message};
+use obelysk_net::engine::WorkRequest;
+use obelysk_net::identity::{Credential, new_client, send_request};
+use obelysk_net::service::jobs::{self, JobState, Submission};
+use obelysk_net::service::{Dialer, ServiceError, accounts};
+use obelysk_net::transport::{CLOSE_DONE, connect, read_message, store, write_message};
 use obelysk_protocol::wire::{BlobRef, ClientHello, Message, StatusGet, SubmitOnce};
 
 use crate::joining::coordinator_address;

@@ -5,8 +5,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use obelysk_coordinator::Handle;
-use obelysk_node::engine::WorkRequest;
-use obelysk_node::{ExitReason, IdentityStore, Node, NodeSettings};
+use obelysk_net::engine::WorkRequest;
+use obelysk_net::identity::IdentityStore;
+use obelysk_node::{ExitReason, Node, NodeSettings};
 
 use crate::loopback::{FaultyEngine, Outcome, TIMEOUT, prove, start, wait_for_nodes};
 use crate::toy::{expected_proof, spec, toy};

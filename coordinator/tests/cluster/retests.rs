@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use obelysk_coordinator::consensus::Role;
 use obelysk_coordinator::{Coordinator, CoordinatorConfig, Handle};
-use obelysk_node::engine::{Engine, EngineError, WorkOutput, WorkRequest};
-use obelysk_node::error::NodeError;
-use obelysk_node::identity::send_request;
-use obelysk_node::service::gpu::GpuReport;
-use obelysk_node::transport::connect;
-use obelysk_node::{ExitReason, IdentityStore, Node, NodeSettings};
+use obelysk_net::engine::{Engine, EngineError, WorkOutput, WorkRequest};
+use obelysk_net::error::NodeError;
+use obelysk_net::identity::{IdentityStore, send_request};
+use obelysk_net::service::gpu::GpuReport;
+use obelysk_net::transport::connect;
+use obelysk_node::{ExitReason, Node, NodeSettings};
 use obelysk_protocol::wire::{Message, NodeEntry, NodeState, NodesAfter};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;

@@ -16,10 +16,9 @@ use crate::toy::{MODEL, Toy, expected_proof, join_results, spec};
 use obelysk_coordinator::core::{
     Effect, Input, JobEvent, JobId, Needs, NodeId, Policy, State, Work,
 };
-use obelysk_node::engine::{EngineError, WorkKind};
+use obelysk_net::engine::{EngineError, WorkKind};
 use obelysk_protocol::wire::BlobRef;
-use obelysk_test_support::SplitMix64;
-use obelysk_test_support::quick_or_long;
+use obelysk_test_support::{SplitMix64, quick_or_long};
 
 const POLICY: Policy = Policy {
     lease_ms: 1000,

@@ -4,7 +4,7 @@
 
 use crate::simulator_fleet::{FleetSimulation, Machine, job, machine};
 use obelysk_coordinator::core::{MAX_NODE_DEATHS, Work};
-use obelysk_node::engine::WorkKind;
+use obelysk_net::engine::WorkKind;
 use obelysk_test_support::quick_or_long;
 
 /// Returns the completion time of a twelve-segment job on three machines of reference speed.

@@ -16,10 +16,9 @@ use obelysk_coordinator::core::view::NodeStatus;
 use obelysk_coordinator::core::{
     Effect, Input, JobEvent, JobId, Needs, NodeId, Policy, State, Work,
 };
-use obelysk_node::engine::WorkKind;
+use obelysk_net::engine::WorkKind;
 use obelysk_protocol::wire::BlobRef;
-use obelysk_test_support::SplitMix64;
-use obelysk_test_support::quick_or_long;
+use obelysk_test_support::{SplitMix64, quick_or_long};
 
 const POLICY: Policy = Policy {
     lease_ms: 60_000,

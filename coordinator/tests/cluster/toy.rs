@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::toy_groups::{GroupJob, REGISTRATION};
 use obelysk_coordinator::core::{Input, JobId};
-use obelysk_node::engine::{
+use obelysk_net::engine::{
     CheckError, Checker, Engine, EngineError, GroupChecker, GroupWork, Verdict, WorkKind,
     WorkOutput, WorkRequest,
 };

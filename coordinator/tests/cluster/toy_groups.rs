@@ -9,7 +9,7 @@ use std::sync::{Arc, LazyLock};
 
 use crate::toy::{Toy, forward, hash};
 use obelysk_model::toy::{SMALL, Shape, model_with_shape};
-use obelysk_node::engine::{CheckError, EngineError, GroupChecker, GroupWork, Verdict, WorkKind};
+use obelysk_net::engine::{CheckError, EngineError, GroupChecker, GroupWork, Verdict, WorkKind};
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};

@@ -12,9 +12,11 @@ use crate::loopback::{
 };
 use crate::toy::{MODEL, Toy, expected_proof, spec, toy};
 use obelysk_coordinator::{Blobs, Coordinator, CoordinatorConfig, submit_remote};
+use obelysk_net::CoordinatorAddress;
+use obelysk_net::engine::WorkRequest;
+use obelysk_net::identity::IdentityStore;
 use obelysk_netem::{Faults, UdpRelay};
-use obelysk_node::engine::WorkRequest;
-use obelysk_node::{CoordinatorAddress, IdentityStore, Node, NodeSettings};
+use obelysk_node::{Node, NodeSettings};
 use obelysk_protocol::wire::BlobRef;
 
 const MIB: u64 = 1 << 20;

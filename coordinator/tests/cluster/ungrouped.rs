@@ -9,13 +9,13 @@ use crate::loopback::prove_on;
 use obelysk_coordinator::CoordinatorState;
 use obelysk_coordinator::evidence::{Case, Evidence};
 use obelysk_model::toy::{SMALL, Shape, model_with_shape};
-use obelysk_node::engine::Engine as _;
-use obelysk_node::job_bytes::JobSpec;
-use obelysk_node::{
-    ModelFolder, NodeBackend, NodeSuite, SuiteEngine, Verdict, WorkKind, WorkRequest,
-};
+use obelysk_net::engine::{Engine as _, Verdict, WorkKind, WorkRequest};
+use obelysk_node::SuiteEngine;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_runtime::proving::job_bytes::JobSpec;
+use obelysk_runtime::{NodeBackend, NodeSuite};
 use obelysk_shard::registration::register;
 
 static SEPARATE_TREES: LazyLock<Fixture> = LazyLock::new(|| fixture(SecurityParams::standard(2)));

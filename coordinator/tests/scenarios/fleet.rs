@@ -3,9 +3,9 @@
 
 use crate::lab::{Lab, Machine};
 use obelysk_model::toy::{Shape, model_with_shape};
-use obelysk_node::{NodeBackend, NodeSuite};
 use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_runtime::{NodeBackend, NodeSuite};
 use obelysk_shard::registration::register_groups;
 use std::fs::File;
 use std::path::PathBuf;

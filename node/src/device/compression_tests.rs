@@ -2,10 +2,10 @@
 
 use super::DeviceEngine;
 use super::tests::emulated_device;
-use crate::{NodeBackend, NodeSuite};
 use obelysk_cuda::source;
 use obelysk_gates_prover::{prove, workload};
 use obelysk_runtime::compression::GateTask;
+use obelysk_runtime::{NodeBackend, NodeSuite};
 use obelysk_test_gpu::host::Host;
 
 #[test]

@@ -1,8 +1,8 @@
 //! Measures the speed of a node's GPU, and tests it again after a wrong result.
 
 use super::{DeviceEngine, engine_error};
-use crate::engine::EngineError;
 use obelysk_cuda::Device;
+use obelysk_net::engine::EngineError;
 use obelysk_net::service::gpu::GpuReport;
 use obelysk_protocol::transcript::HashSuite;
 

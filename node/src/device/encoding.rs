@@ -3,18 +3,17 @@
 //! a proof borrow the GPU too.
 
 use super::{DeviceEngine, GPU_LOST_MESSAGE, GpuEngine};
-use crate::Encoder;
 use obelysk_cuda::{Device, DeviceError};
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_runtime::compression::{GateTask, GpuOutcome};
-use obelysk_runtime::register::encoder::EncodingGpu;
+use obelysk_runtime::register::encoder::{Encoder, EncodingGpu};
 use obelysk_shard::registration::EncodeTask;
 use std::sync::{Arc, PoisonError};
 
 impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     /// Returns an encoder of weights, for all hash suites, that uses this engine's device.
     #[must_use]
-    pub fn encoder(&self) -> Encoder<'static> {
+    pub(crate) fn encoder(&self) -> Encoder<'static> {
         match self {
             Self::Cpu(_) => Encoder::default(),
             Self::Card(engine) => {
@@ -93,10 +92,10 @@ impl<S: HashSuite, D: Device> EncodingGpu for GpuEngine<S, D> {
 mod tests {
     use super::super::tests::emulated_device;
     use super::*;
-    use crate::engine::Engine as _;
-    use crate::{NodeBackend, NodeSuite, calibration};
+    use crate::calibration;
     use obelysk_model::IntegerModel;
-    use obelysk_runtime::Error;
+    use obelysk_net::engine::Engine as _;
+    use obelysk_runtime::{Error, NodeBackend, NodeSuite};
     use obelysk_shard::registration::{
         Codewords, RegisterError, WeightEncoder as _, oracle_path, rebuild_segment,
     };
@@ -142,7 +141,7 @@ mod tests {
         let codewords = Codewords::default();
         let security = obelysk_protocol::verifier::registered::SecurityParams::standard(2);
         let output = (folder.path(), codewords);
-        let model = crate::local_prover::register(
+        let model = obelysk_runtime::proving::local_prover::register(
             NodeSuite::ID,
             &calibration::model(),
             security,

@@ -33,18 +33,18 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::{Engine as _, WorkRequest};
-    use crate::job_bytes::JobSpec;
-    use crate::model_folder::{ModelFolder, REGISTERED_FILE};
     use crate::prover_engine::CacheLimits;
-    use crate::{NodeSuite, WorkKind};
     use obelysk_cuda::budget::ModelMemory;
     use obelysk_cuda::generation::Generator;
     use obelysk_model::WeightSource;
     use obelysk_model::toy::{self, Int16Toy};
+    use obelysk_net::engine::{Engine as _, WorkKind, WorkRequest};
     use obelysk_protocol::circuit::Sequence;
     use obelysk_protocol::verifier::groups::Groups;
     use obelysk_protocol::verifier::registered::SecurityParams;
+    use obelysk_runtime::NodeSuite;
+    use obelysk_runtime::models::model_folder::{ModelFolder, REGISTERED_FILE};
+    use obelysk_runtime::proving::job_bytes::JobSpec;
     use obelysk_shard::kernels::simd::Simd;
     use obelysk_shard::registration::register_groups;
     use obelysk_test_gpu::host::Host;

@@ -2,19 +2,21 @@
 
 use super::tests::emulated_device;
 use super::*;
-use crate::job_bytes::{Challenge, CommitBlob, JobSpec};
-use crate::model_folder::REGISTERED_FILE;
-use crate::{NodeSuite, WorkKind, hidden};
 use obelysk_cuda::groups::form_group;
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::generate_batch;
 use obelysk_model::toy::{self, Int16Toy};
+use obelysk_net::engine::WorkKind;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::proof::MODE_FORKED;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_runtime::NodeSuite;
+use obelysk_runtime::models::model_folder::REGISTERED_FILE;
+use obelysk_runtime::proving::hidden;
+use obelysk_runtime::proving::job_bytes::{Challenge, CommitBlob, JobSpec};
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::draw_seed;
 use obelysk_shard::registration::register_groups;

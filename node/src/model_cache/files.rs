@@ -12,12 +12,12 @@ use obelysk_shard::prover::commitment::RegistrationError;
 use obelysk_shard::registration::{Codewords, RegisterError, oracle_path, rebuild_tables};
 
 use super::ungrouped::committed_file_bytes;
-use crate::Encoder;
-use crate::error::TransportError;
-use crate::model_folder::ModelFolder;
-use crate::models::{ModelFile, ModelManifest};
-use crate::trace::hex;
-use crate::transport::outline_of_file;
+use obelysk_net::error::TransportError;
+use obelysk_net::models::{ModelFile, ModelManifest};
+use obelysk_net::trace::hex;
+use obelysk_net::transport::outline_of_file;
+use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_runtime::register::encoder::Encoder;
 
 /// File name of the manifest in a model's folder. It is written last, so its presence means that
 /// all shared files are there. No model has a file of this name.

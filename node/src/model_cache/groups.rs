@@ -12,8 +12,10 @@ use obelysk_shard::registration::{group_tree_path, rebuild_group};
 
 use super::files::{CachedModel, commit_error, invalid_model, remove_if_invalid};
 use super::{DOWNLOAD_PERMILLE, FetchProgress, Files, ModelCache, PinnedSegment, run_blocking};
-use crate::error::TransportError;
-use crate::{Encoder, NodeSuite, hidden};
+use obelysk_net::error::TransportError;
+use obelysk_runtime::NodeSuite;
+use obelysk_runtime::proving::hidden;
+use obelysk_runtime::register::encoder::Encoder;
 
 impl CachedModel {
     pub(super) fn group_of(&self, segment: u32) -> Option<usize> {

@@ -6,7 +6,7 @@ use obelysk_net::service::supply::Obstacle;
 use obelysk_protocol::wire::BlobRef;
 
 use super::ModelCache;
-use crate::identity::Id;
+use obelysk_net::identity::Id;
 
 /// The reason why a published model is not usable here.
 pub(super) enum Setback {

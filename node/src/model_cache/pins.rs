@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use super::files::shared_file_bytes;
 use super::{ModelCache, SegmentId, State};
-use crate::error::TransportError;
-use crate::trace::hex;
+use obelysk_net::error::TransportError;
+use obelysk_net::trace::hex;
 
 /// Interval at which a waiting node looks for space.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -18,7 +18,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_WAIT: Duration = Duration::from_secs(600);
 
 /// A guard that keeps a segment's files from being evicted.
-pub struct PinnedSegment {
+pub(crate) struct PinnedSegment {
     cache: Arc<ModelCache>,
     key: SegmentId,
 }
@@ -42,7 +42,7 @@ impl PinnedSegment {
     /// Marks the segment as suspect after its files could not be used. Before the next work on it,
     /// its weights are verified, downloaded again if they are damaged, and always committed to
     /// again.
-    pub fn invalidate(&self) {
+    pub(crate) fn invalidate(&self) {
         let mut state = self.cache.state();
         state.verified_segments.remove(&self.key);
         if let Some(cached_model) = state.models.get(&self.key.0) {

@@ -5,8 +5,8 @@ use obelysk_net::engine::WorkRequest;
 use std::ops::Range;
 
 use super::ModelCache;
-use crate::model_folder::ModelFolder;
-use crate::models::ModelFile;
+use obelysk_net::models::ModelFile;
+use obelysk_runtime::models::model_folder::ModelFolder;
 
 impl ModelCache {
     /// Returns the segments whose weights a work item reads: those of its layer group.

@@ -16,8 +16,8 @@ use quinn::Connection;
 use tokio::task::JoinSet;
 
 use super::{ModelCache, run_blocking};
-use crate::error::TransportError;
-use crate::transport::{
+use obelysk_net::error::TransportError;
+use obelysk_net::transport::{
     Accepted, BlobSource, FileSource, IDLE_TIMEOUT_MS, Listener, Transport, connection_error,
 };
 

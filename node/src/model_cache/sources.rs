@@ -12,9 +12,11 @@ use obelysk_protocol::wire::BlobRef;
 use quinn::{Connection, RecvStream, SendStream};
 
 use super::ModelCache;
-use crate::CoordinatorAddress;
-use crate::error::TransportError;
-use crate::transport::{CompleteBlob, ProgressCallback, connection_error, fetch_with_progress};
+use obelysk_net::CoordinatorAddress;
+use obelysk_net::error::TransportError;
+use obelysk_net::transport::{
+    CompleteBlob, ProgressCallback, connection_error, fetch_with_progress,
+};
 
 /// A smaller file takes less time than the handshake with another machine.
 const MIN_BYTES: u64 = 256 << 10;

@@ -14,10 +14,10 @@ use tokio::sync::{RwLock, RwLockReadGuard};
 
 use super::files::{folder_bytes, model_folders};
 use super::{ModelCache, PARTS_FOLDER, SegmentId};
-use crate::error::TransportError;
-use crate::machine::DiskBudget;
 use crate::resources::model_cache_limit;
-use crate::trace::hex;
+use obelysk_net::error::TransportError;
+use obelysk_net::trace::hex;
+use obelysk_runtime::machine::DiskBudget;
 
 /// The writes in progress.
 #[derive(Default)]

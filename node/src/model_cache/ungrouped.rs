@@ -6,8 +6,10 @@ use obelysk_protocol::verifier::registered::Registered;
 use obelysk_shard::registration::{Codewords, committed_bytes, oracle_path, rebuild_segment};
 
 use super::files::{CachedModel, commit_error, invalid_model, write_atomically};
-use crate::error::TransportError;
-use crate::{Encoder, NodeSuite, hidden};
+use obelysk_net::error::TransportError;
+use obelysk_runtime::NodeSuite;
+use obelysk_runtime::proving::hidden;
+use obelysk_runtime::register::encoder::Encoder;
 
 /// With joint trees, a segment has no committed weights of its own. Their file then only records
 /// that its weights match the registration.

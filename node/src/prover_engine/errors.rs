@@ -1,9 +1,9 @@
 //! Attributes the failure of a work item to its cause, which decides whom the coordinator blames.
 
-use crate::engine::EngineError;
-use crate::hidden::HiddenError;
-use crate::job_bytes::JobBytesError;
+use obelysk_net::engine::EngineError;
 use obelysk_protocol::transcript::Digest;
+use obelysk_runtime::proving::hidden::HiddenError;
+use obelysk_runtime::proving::job_bytes::JobBytesError;
 use obelysk_shard::job::JobError;
 
 pub(crate) fn check_root(expected: Option<Digest>, computed: Digest) -> Result<(), EngineError> {

@@ -8,7 +8,7 @@ use obelysk_shard::job::{Backend, LinkRun};
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::group_job::GroupCommit;
+use obelysk_runtime::proving::group_job::GroupCommit;
 
 /// Maximum number of waiting groups: four for each job of a busy coordinator.
 const MAX_GROUPS: usize = 256;
@@ -55,7 +55,7 @@ impl<B: Backend> GroupCache<B> {
         groups.push_back(group);
     }
 
-    pub fn base_bytes(&self) -> usize {
+    pub(crate) fn base_bytes(&self) -> usize {
         self.groups().iter().map(|group| group.base_bytes).sum()
     }
 
@@ -65,7 +65,7 @@ impl<B: Backend> GroupCache<B> {
     }
 
     /// Evicts the witnesses that do not fit `limit`, and returns the size of the others.
-    pub fn limit_witnesses(&self, limit: usize) -> usize {
+    pub(crate) fn limit_witnesses(&self, limit: usize) -> usize {
         let mut groups = self.groups();
         evict_beyond(
             groups.iter_mut().rev().map(|group| &mut group.committed),

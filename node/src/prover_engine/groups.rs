@@ -6,19 +6,21 @@ use super::errors::{check_root, engine_error, job_error, malformed};
 use super::group_cache::WaitingGroup;
 use super::limits::WitnessBudget;
 use super::links::LinkItem;
-use crate::engine::{EngineError, GroupWork, WorkRequest};
-use crate::group_job::{GroupChallenge, GroupCommit, GroupJobSpec};
 use crate::group_memory;
-use crate::hidden::{GroupPermit, GroupShare, HiddenError};
-use crate::job_bytes::{CommitBlob, hidden_from_bytes, hidden_to_bytes, state_salt, strip_salt};
-use crate::local_prover::TILE_MEMORY_DIVISOR;
 use obelysk_model::bounded_cache::Key;
+use obelysk_net::engine::{EngineError, GroupWork, WorkRequest};
 use obelysk_parallel::WorkMeter;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::groups::Group;
 use obelysk_protocol::verifier::statement::check_text;
+use obelysk_runtime::proving::group_job::{GroupChallenge, GroupCommit, GroupJobSpec};
+use obelysk_runtime::proving::hidden::{GroupPermit, GroupShare, HiddenError};
+use obelysk_runtime::proving::job_bytes::{
+    CommitBlob, hidden_from_bytes, hidden_to_bytes, state_salt, strip_salt,
+};
+use obelysk_runtime::proving::local_prover::TILE_MEMORY_DIVISOR;
 use obelysk_shard::continued::GroupState;
 use obelysk_shard::group::{GroupProver, HiddenState, ProofSeed, ProverDevice, weight_cache_bytes};
 use obelysk_shard::hidden_state;

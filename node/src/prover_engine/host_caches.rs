@@ -2,12 +2,12 @@
 
 use super::limits::WitnessBudget;
 use super::{Backend, HashSuite, LoadedModel, ProverEngine};
-use crate::engine::{GroupWork, WorkRequest};
-use crate::machine::memory;
 use crate::model_cache::space_for_codewords;
 use crate::registration::release_memory;
+use obelysk_net::engine::{GroupWork, WorkRequest};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::verifier::groups::Group;
+use obelysk_runtime::machine::memory;
 use obelysk_runtime::proving::caches::before_group;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -2,13 +2,13 @@
 //! activations.
 
 use crate::group_memory;
-use crate::machine::{MemoryBudget, ResidentBytes};
 use obelysk_model::validate::internal::ProofSize;
 use obelysk_model::validate::{DEFAULT_RATE, ResourceEstimate};
 use obelysk_net::service::stages::WORKING_MEMORY_FACTOR;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::machine::{MemoryBudget, ResidentBytes};
 
 /// Returns the size for which a job's memory is estimated.
 pub(super) fn job_size(input: &PublicInput) -> ProofSize {
@@ -172,7 +172,7 @@ impl CacheLimits {
     /// Sets the limit for committed values. A group that is evicted is committed to again when it
     /// is proved.
     #[must_use]
-    pub fn with_committed_bytes(self, committed_bytes: usize) -> Self {
+    pub(crate) fn with_committed_bytes(self, committed_bytes: usize) -> Self {
         Self {
             committed_bytes,
             witness_bytes: committed_bytes,

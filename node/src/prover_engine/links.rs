@@ -5,14 +5,15 @@
 
 use super::errors::{job_error, malformed};
 use super::state_cache::StateCache;
-use crate::engine::{EngineError, links::state_missing};
-use crate::group_job::{GroupJobSpec, LinkSpec};
-use crate::job_bytes::{hidden_from_bytes, hidden_to_bytes};
 use obelysk_model::bounded_cache::Key;
+use obelysk_net::engine::EngineError;
+use obelysk_net::engine::links::state_missing;
 use obelysk_protocol::circuit::int16::delta;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::Checkpoint;
 use obelysk_protocol::verifier::groups::Group;
+use obelysk_runtime::proving::group_job::{GroupJobSpec, LinkSpec};
+use obelysk_runtime::proving::job_bytes::{hidden_from_bytes, hidden_to_bytes};
 use obelysk_shard::continued::{GroupState, History};
 use obelysk_shard::job::{Backend, JobError, LinkRun, LoadedModel};
 
@@ -91,7 +92,7 @@ impl<'a, S: HashSuite, B: Backend> LinkItem<'a, S, B> {
     }
 
     /// Returns the number of parts in which the parent's rows pass through each segment.
-    pub fn restored_parts(&self) -> usize {
+    pub(crate) fn restored_parts(&self) -> usize {
         self.history.as_ref().map_or(0, History::parts)
     }
 
@@ -145,7 +146,10 @@ impl<'a, S: HashSuite, B: Backend> LinkItem<'a, S, B> {
     }
 
     /// Starts the link for a forward item. Also returns what precedes the own rows in the item's result.
-    pub fn start_forward(&self, on_part: &dyn Fn()) -> Result<(LinkRun, Vec<u8>), EngineError> {
+    pub(crate) fn start_forward(
+        &self,
+        on_part: &dyn Fn(),
+    ) -> Result<(LinkRun, Vec<u8>), EngineError> {
         let Some(history) = &self.history else {
             return Ok((self.start(self.retained()?), Vec::new()));
         };
@@ -157,7 +161,7 @@ impl<'a, S: HashSuite, B: Backend> LinkItem<'a, S, B> {
 
     /// Starts the link for a commit. Also returns the hash of what precedes the own rows in the forward
     /// result.
-    pub fn start_commit(
+    pub(crate) fn start_commit(
         &self,
         on_part: &dyn Fn(),
     ) -> Result<(LinkRun, blake3::Hasher), EngineError> {

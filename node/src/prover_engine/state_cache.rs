@@ -80,7 +80,7 @@ impl<T: Clone> StateCache<T> {
 
     /// Notes that a link has continued a state. A conversation's earlier step is seldom needed again, and
     /// goes first. One with several children may be a shared system prompt, and stays.
-    pub fn note_child(&self, key: &Key) {
+    pub(crate) fn note_child(&self, key: &Key) {
         if let Some(mut entry) = self.take_entry(key) {
             entry.children = entry.children.saturating_add(1);
             match entry.children {

@@ -3,12 +3,12 @@
 
 use super::errors::{engine_error, job_error};
 use super::groups::{GroupItem, relay_progress};
-use crate::engine::{EngineError, GroupWork};
-use crate::hidden::GroupPermit;
+use obelysk_net::engine::{EngineError, GroupWork};
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::seed::open_statement;
 use obelysk_protocol::verifier::{self, VerifyOptions};
+use obelysk_runtime::proving::hidden::GroupPermit;
 use obelysk_shard::job::Backend;
 use obelysk_shard::local::{self, Progress};
 

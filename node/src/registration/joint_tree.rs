@@ -17,7 +17,7 @@ use super::{
     RANGES, TreeStep, load_weights, node_failure, read_file, release_memory, release_mismatch,
     write_file,
 };
-use crate::Encoder;
+use obelysk_runtime::register::encoder::Encoder;
 
 /// Computes the task, and returns its output files in `scratch`.
 pub(super) fn run(

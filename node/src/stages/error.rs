@@ -9,7 +9,7 @@ use obelysk_net::service::head::HeadRequestError;
 use obelysk_protocol::circuit::decoding::DecodingError;
 use tokio::task::JoinError;
 
-use crate::error::TransportError;
+use obelysk_net::error::TransportError;
 
 /// The reason why this node cannot generate with a model.
 #[derive(Debug, thiserror::Error)]

@@ -21,7 +21,7 @@ use obelysk_runtime::inference::generation_devices::{GenerationChoice, Generatio
 
 use super::members::{Member, Members, lock};
 use super::{ModelId, StageError};
-use crate::identity::Id;
+use obelysk_net::identity::Id;
 
 /// Time for which a new stage waits for a replaced one to end its last pass and free its memory.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -12,8 +12,8 @@ use obelysk_net::service::stages::{Prefix, Upload, to_payload};
 use obelysk_protocol::wire::BlobRef;
 
 use super::StageContext;
-use crate::identity::Id;
-use crate::model_folder::ModelFolder;
+use obelysk_net::identity::Id;
+use obelysk_runtime::models::model_folder::ModelFolder;
 
 /// Returns the first segment of every layer group but the first.
 pub(super) fn group_starts(folder: &ModelFolder) -> Vec<usize> {

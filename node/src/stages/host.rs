@@ -14,11 +14,11 @@ use super::ModelId;
 use super::gpus::StageGpus;
 use super::members::{Members, Withdrawal, lock};
 use super::weights::WeightCache;
-use crate::identity::Id;
-use crate::machine::{MemoryBudget, ResidentBytes};
-use crate::model_folder::ModelFolder;
 use crate::resources::ProcessResources;
 use crate::suites::ModelEngine;
+use obelysk_net::identity::Id;
+use obelysk_runtime::machine::{MemoryBudget, ResidentBytes};
+use obelysk_runtime::models::model_folder::ModelFolder;
 
 /// Generation starts afresh on GPUs that failed but still respond at most once in this time. After
 /// a second failure the CPU generates, which is faster than loading the weights again and again.

@@ -11,8 +11,8 @@ use tokio::task::spawn_blocking;
 
 use super::gpus::GpuStage;
 use super::{HEARTBEAT_INTERVAL, Outbox, StageContext, StageError, weights};
-use crate::identity::Id;
-use crate::model_folder::ModelFolder;
+use obelysk_net::identity::Id;
+use obelysk_runtime::models::model_folder::ModelFolder;
 
 /// A request to load a range of segments, with its progress.
 #[derive(Debug)]

@@ -30,10 +30,7 @@ use obelysk_runtime::inference::products::attach_for_node;
 use quinn::Connection;
 use tokio::sync::mpsc;
 
-use crate::error::TransportError;
-use crate::identity::Id;
 use crate::model_cache::{ModelCache, PinnedSegment};
-use crate::model_folder::ModelFolder;
 use crate::worker::Activity;
 use crate::worker::cache::BlobCache;
 pub(crate) use drain::StageDrain;
@@ -42,6 +39,9 @@ use gpus::StageGpus;
 pub use host::StageHost;
 pub(crate) use host::StageNode;
 pub(crate) use members::Withdrawal;
+use obelysk_net::error::TransportError;
+use obelysk_net::identity::Id;
+use obelysk_runtime::models::model_folder::ModelFolder;
 pub(crate) use stream::StageService;
 use weights::WeightCache;
 

@@ -23,8 +23,8 @@ use tokio::runtime::Handle;
 
 use super::weights::{Weights, read_unpacked};
 use super::{Outbox, StageContext, StageError};
-use crate::identity::Id;
-use crate::model_folder::ModelFolder;
+use obelysk_net::identity::Id;
+use obelysk_runtime::models::model_folder::ModelFolder;
 
 /// The result of one pass.
 pub(super) struct PassOutput {

@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use super::pass::{PassOutput, StageWeights, int16_model, run_pass};
 use super::stage_set::{ModelStage, StageSet};
 use super::{Outbox, StageContext, StageError};
-use crate::usage::CpuTimer;
+use obelysk_net::usage::CpuTimer;
 
 /// Starts the thread, which ends after the sender is dropped.
 pub(super) fn start(

@@ -22,10 +22,10 @@ use super::group_states::{MirroredRows, RowsKey, group_starts};
 use super::pass::{PassOutput, StageWeights, int16_model, prefix, run_pass};
 use super::stage_set::{ModelStage, StageSet};
 use super::{Outbox, StageContext, StageError};
-use crate::identity::Id;
 use crate::metrics::record_pass;
-use crate::model_folder::ModelFolder;
-use crate::usage::CpuTimer;
+use obelysk_net::identity::Id;
+use obelysk_net::usage::CpuTimer;
+use obelysk_runtime::models::model_folder::ModelFolder;
 
 /// Mirrored rows take at most the memory for sequences, divided by this number.
 const MIRROR_MEMORY_DIVISOR: usize = 4;

@@ -6,7 +6,7 @@ use std::ops::Range;
 use obelysk_model::infer::int16::stage::{Prefix, Stage};
 
 use super::gpus::GpuStage;
-use crate::identity::Id;
+use obelysk_net::identity::Id;
 
 /// One range of a model's segments, with its sequences.
 #[derive(Debug)]

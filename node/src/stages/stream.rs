@@ -15,8 +15,8 @@ use super::drain::DRAIN_TIMEOUT;
 use super::members::{Role, Withdrawal};
 use super::weights::WeightCache;
 use super::{ModelId, Outbox, StageContext, StageDrain, StageSession, loader, reruns, runner};
-use crate::identity::Id;
 use crate::resources::ProcessResources;
+use obelysk_net::identity::Id;
 
 /// Pause before a stage stream that ended is opened again.
 const REOPEN_PAUSE: Duration = Duration::from_secs(5);

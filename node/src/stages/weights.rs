@@ -16,9 +16,9 @@ use obelysk_model::weights::SegmentWeights;
 use obelysk_model::{StoredModel, WeightSource as _};
 
 use super::ModelId;
-use crate::machine::ResidentBytes;
-use crate::model_folder::ModelFolder;
 use crate::resources::ProcessResources;
+use obelysk_runtime::machine::ResidentBytes;
+use obelysk_runtime::models::model_folder::ModelFolder;
 
 /// One segment's weights.
 #[derive(Debug, Clone)]

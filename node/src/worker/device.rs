@@ -14,12 +14,12 @@ use std::time::Duration;
 use obelysk_parallel::WorkMeter;
 use tokio::sync::mpsc;
 
-use crate::engine::{Engine, EngineError, WorkOutput, WorkRequest};
-use crate::error::NodeError;
 use crate::heartbeat::{self, Heartbeat};
 use crate::metrics::NodeMetrics;
 use crate::model_cache::PinnedSegment;
-use crate::trace::run_span;
+use obelysk_net::engine::{Engine, EngineError, WorkOutput, WorkRequest};
+use obelysk_net::error::NodeError;
+use obelysk_net::trace::run_span;
 
 /// Maximum number of queued work items. The coordinator leases one at a time, and a second slot
 /// covers a reassignment in flight.
@@ -195,7 +195,7 @@ fn run_task(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::WorkKind;
+    use obelysk_net::engine::WorkKind;
 
     /// An engine that reports progress and never finishes.
     struct EndlessEngine;

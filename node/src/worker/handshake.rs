@@ -12,11 +12,13 @@ use quinn::{Connection, Endpoint, RecvStream, SendStream};
 
 use super::NodeState;
 use super::trial::answer_trial;
-use crate::address::CoordinatorAddress;
-use crate::error::{NodeError, TransportError};
-use crate::identity::{Identity, enrol};
-use crate::machine::memory;
-use crate::transport::{connect, connection_error, read_message, with_close_reason, write_message};
+use obelysk_net::address::CoordinatorAddress;
+use obelysk_net::error::{NodeError, TransportError};
+use obelysk_net::identity::{Identity, enrol};
+use obelysk_net::transport::{
+    connect, connection_error, read_message, with_close_reason, write_message,
+};
+use obelysk_runtime::machine::memory;
 
 /// Timeout for the coordinator's next message after a hello or a trial result. It is long because
 /// the coordinator may be calibrating a whole fleet.

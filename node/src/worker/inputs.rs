@@ -8,9 +8,9 @@ use quinn::Connection;
 
 use super::cache::BlobCache;
 use super::device::Task;
-use crate::engine::WorkRequest;
-use crate::error::TransportError;
-use crate::transport::{PartialBlobs, fetch_part};
+use obelysk_net::engine::WorkRequest;
+use obelysk_net::error::TransportError;
+use obelysk_net::transport::{PartialBlobs, fetch_part};
 
 /// Builds the work item of an assignment, fetching its inputs, each of at most `max_blob_bytes`.
 ///

@@ -26,23 +26,23 @@ use obelysk_net::service::gpu::GpuReport;
 use obelysk_protocol::wire::{Assign, BlobRef, Holding, MAX_TEXT_BYTES, WorkKind};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
-use crate::address::CoordinatorAddress;
 use crate::config::NodeSettings;
-use crate::engine::{Engine, EngineError, WorkOutput};
-use crate::error::{NodeError, TransportError};
-use crate::identity::{
-    Identity, IdentityError, IdentityStore, NOT_A_MEMBER, Token, merge_addresses,
-};
 use crate::metrics::NodeMetrics;
 use crate::model_cache::{ModelCache, ModelStorage};
 use crate::preempt;
 use crate::process::ProcessMember;
-use crate::scrape;
 use crate::stages::{StageHost, StageNode, Withdrawal};
-use crate::transport::PartialBlobs;
 pub use ban::is_ban;
 use cache::BlobCache;
 use device::Device;
+use obelysk_net::address::CoordinatorAddress;
+use obelysk_net::engine::{Engine, EngineError, WorkOutput};
+use obelysk_net::error::{NodeError, TransportError};
+use obelysk_net::identity::{
+    Identity, IdentityError, IdentityStore, NOT_A_MEMBER, Token, merge_addresses,
+};
+use obelysk_net::scrape;
+use obelysk_net::transport::PartialBlobs;
 pub(crate) use services::Activity;
 use session::SessionEnd;
 
@@ -161,7 +161,7 @@ impl Node {
     ///
     /// # Errors
     /// As [`Node::run`].
-    pub async fn serve_with_stages(
+    pub(crate) async fn serve_with_stages(
         config: NodeSettings,
         store: IdentityStore,
         token: Option<Token>,

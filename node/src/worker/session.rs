@@ -24,11 +24,11 @@ use super::{
     Delivery, ExitReason, ItemFailure, NodeState, Outcome, RunningItem, Shutdown, StopSignal,
     truncate_text,
 };
-use crate::address::CoordinatorAddress;
-use crate::engine::EngineError;
-use crate::error::{NodeError, TransportError};
-use crate::identity::{Credential, Identity, renew, unix_now};
-use crate::transport::{CLOSE_DONE, MemorySource, offer, read_message, write_message};
+use obelysk_net::address::CoordinatorAddress;
+use obelysk_net::engine::EngineError;
+use obelysk_net::error::{NodeError, TransportError};
+use obelysk_net::identity::{Credential, Identity, renew, unix_now};
+use obelysk_net::transport::{CLOSE_DONE, MemorySource, offer, read_message, write_message};
 
 /// Capacity of the queue of unhandled messages; more than a single lease can produce.
 const MAX_INBOX: usize = 64;

@@ -24,17 +24,17 @@ use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::services::Activity;
-use crate::Encoder;
 use crate::config::NodeSettings;
-use crate::error::TransportError;
-use crate::identity::{IdentityStore, NodeKeyId};
-use crate::machine::MemoryBudget;
 use crate::registration::source_cache::{SourceCache, tree_bytes};
 use crate::registration::{Executor, release_memory};
-use crate::transport::{
+use obelysk_net::error::TransportError;
+use obelysk_net::identity::{IdentityStore, NodeKeyId};
+use obelysk_net::transport::{
     BlobSource as _, CompleteBlob, FileSource, PartialBlobs, fetch_part, offer,
 };
-use crate::watch::WatchExt as _;
+use obelysk_net::watch::WatchExt as _;
+use obelysk_runtime::machine::MemoryBudget;
+use obelysk_runtime::register::encoder::Encoder;
 
 /// Interval at which an idle node reports its resources.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -493,7 +493,7 @@ fn disk_error(path: &Path, cause: &std::io::Error) -> TransportError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::identity::Id;
+    use obelysk_net::identity::Id;
 
     #[tokio::test]
     async fn a_later_node_stands_for_the_machine_if_the_first_does_not_join() {

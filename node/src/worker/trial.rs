@@ -8,9 +8,9 @@ use obelysk_protocol::wire::{Message, Trial, TrialDone, TrialFailed, WorkKind};
 
 use super::device::{DeviceEvent, Task};
 use super::{NodeState, Outcome, truncate_text};
-use crate::engine::{EngineError, WorkRequest};
-use crate::error::TransportError;
 use crate::stages::StageNode;
+use obelysk_net::engine::{EngineError, WorkRequest};
+use obelysk_net::error::TransportError;
 
 /// Trials use epochs (the ids of work on the device) from this value upwards. The epochs of regular
 /// leases are all below it.

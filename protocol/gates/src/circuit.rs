@@ -20,11 +20,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// Number of wires that the verifier writes: 0, 1, the output's eight words, and further zeros.
-pub const PUBLIC_WIRES: u32 = 16;
+pub(crate) const PUBLIC_WIRES: u32 = 16;
 /// The address of the output's first word.
 pub(crate) const OUTPUT_ADDRESS: u32 = 2;
 /// log2 of the most leaves on the bus. With p readers of a false tuple, its fractions would cancel.
-pub const MAX_LEAVES_LOG: usize = 30;
+pub(crate) const MAX_LEAVES_LOG: usize = 30;
 /// The rows of the shortest block, which fill a SIMD register.
 const MIN_BLOCK_ROWS: u64 = 16;
 /// The most blocks of one gate. Each adds its columns to a proof, and with three, at most an eighth

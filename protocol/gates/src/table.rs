@@ -13,11 +13,11 @@ use obelysk_protocol::field::{P, signed};
 /// log2 of the number of rows.
 pub const TABLE_LOG: usize = 16;
 /// Number of fixed columns without those for sampling.
-pub const BYTE_COLUMNS: usize = 7;
+pub(crate) const BYTE_COLUMNS: usize = 7;
 /// Number of all fixed columns.
-pub const TABLE_COLUMNS: usize = 12;
+pub(crate) const TABLE_COLUMNS: usize = 12;
 /// Number of relations without those for sampling.
-pub const BYTE_RELATIONS: usize = 6;
+pub(crate) const BYTE_RELATIONS: usize = 6;
 /// Number of intervals of the Gumbel quantile function in each half of (0, 1).
 pub(crate) const GUMBEL_INTERVALS: u32 = 4096;
 /// Makes every Gumbel sample positive. It is 4, with 20 fractional bits.

@@ -150,7 +150,7 @@ impl Tape {
     }
 
     /// Returns an element of M31 that the prover chooses freely, and its word.
-    pub fn hint_base(&mut self, element: M31) -> (Wire, Word) {
+    pub(crate) fn hint_base(&mut self, element: M31) -> (Wire, Word) {
         let value = (element + self.next_hint_error(2)).0;
         let wire = self.write(Gate::Encode, base(value));
         (wire, self.write_word(Gate::Encode, value))
@@ -178,7 +178,7 @@ impl Tape {
     }
 
     /// Like [`Self::constant`], for any element.
-    pub fn constant_element(&mut self, element: QM31) -> Wire {
+    pub(crate) fn constant_element(&mut self, element: QM31) -> Wire {
         if let Some(&known) = self.constant_elements.get(&value_of(element)) {
             return known;
         }
@@ -214,7 +214,7 @@ impl Tape {
     }
 
     /// Requires that two words are equal.
-    pub fn check_words(&mut self, a: Word, b: Word) {
+    pub(crate) fn check_words(&mut self, a: Word, b: Word) {
         self.check_product(a.0, Wire::ONE, b.0);
     }
 
@@ -442,7 +442,7 @@ pub struct Recording {
 impl Recording {
     /// Pads the computation to a larger shape. It stays as it is if it has more of any gate.
     #[must_use]
-    pub fn padded_to(mut self, shape: Shape) -> Self {
+    pub(crate) fn padded_to(mut self, shape: Shape) -> Self {
         let missing =
             Gate::ALL.map(|gate| shape.rows_of(gate).checked_sub(self.shape.rows_of(gate)));
         let missing: Option<Vec<u32>> = missing.into_iter().collect();

@@ -5,7 +5,7 @@ use obelysk_protocol::wire::{MessageId, WIRE_VERSION, WireError};
 
 /// The reason given when a certificate is expired or not yet valid according to the coordinator's
 /// clock.
-pub const CERTIFICATE_EXPIRED: &str = "it has expired";
+pub(crate) const CERTIFICATE_EXPIRED: &str = "it has expired";
 
 /// The reason why a connection failed. Only some failures are worth a retry: see
 /// [`TransportError::is_permanent`].

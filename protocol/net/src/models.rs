@@ -26,7 +26,7 @@ pub const COMMITTED_SUFFIX: &str = ".obw";
 /// The one Merkle tree over all weights of a registration with joint trees.
 pub const WEIGHT_TREE_FILE: &str = "weights.obt";
 /// File name suffix of the keys of hidden weights.
-pub const KEY_SUFFIX: &str = ".key";
+pub(crate) const KEY_SUFFIX: &str = ".key";
 /// Files that count the proofs of hidden weights, and the marker `linked`, which records that a
 /// proof linking this registration to a newer one was started. They exist only on the machine that
 /// issues permits, the authorisations for single proofs.

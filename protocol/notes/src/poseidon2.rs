@@ -69,7 +69,7 @@ pub const PARTIAL_CONSTANTS: [u32; PARTIAL_ROUNDS] = [
 ];
 /// The internal layer's matrix is the all-ones matrix plus this diagonal. The constant `P` here is
 /// the modulus `2^31 - 1`, not the permutation.
-pub const DIAGONAL: [u32; WIDTH] = [
+pub(crate) const DIAGONAL: [u32; WIDTH] = [
     P - 2,
     1,
     2,
@@ -114,7 +114,7 @@ pub fn internal_layer<T: Clone + Add<Output = T> + Mul<M31, Output = T>>(
 
 /// Computes the S-box x^5.
 #[must_use]
-pub fn sbox(x: M31) -> M31 {
+pub(crate) fn sbox(x: M31) -> M31 {
     let square = x * x;
     square * square * x
 }
@@ -122,7 +122,7 @@ pub fn sbox(x: M31) -> M31 {
 /// Applies a full round: adds the round constants, applies the S-box to all elements, and then the
 /// external layer.
 #[must_use]
-pub fn full_round(state: &State, constants: &[u32; WIDTH]) -> State {
+pub(crate) fn full_round(state: &State, constants: &[u32; WIDTH]) -> State {
     external_layer(&std::array::from_fn(|i| {
         sbox(state[i] + M31::from_u32_unchecked(constants[i]))
     }))
@@ -131,7 +131,7 @@ pub fn full_round(state: &State, constants: &[u32; WIDTH]) -> State {
 /// Applies a partial round: adds the round constant to the first element, applies the S-box to it,
 /// and then the internal layer.
 #[must_use]
-pub fn partial_round(state: &State, constant: u32) -> State {
+pub(crate) fn partial_round(state: &State, constant: u32) -> State {
     let mut after_sbox = *state;
     after_sbox[0] = sbox(state[0] + M31::from_u32_unchecked(constant));
     internal_layer(&after_sbox)

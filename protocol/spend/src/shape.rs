@@ -39,7 +39,7 @@ pub const VALUES: usize = READINGS * ROWS + KERNELS;
 /// Number of symbols in a leaf: one from each row, and then the coordinates of the mask's symbol.
 pub const SYMBOLS: usize = ROWS + PAD;
 /// Number of challenges whose eq weights combine the rows and the mask.
-pub const COMBINING_LOG: usize = 6;
+pub(crate) const COMBINING_LOG: usize = 6;
 
 /// Number of random cells at the front of each row, which hide the opened symbols.
 pub const TAIL: usize = 124;

@@ -50,7 +50,7 @@ impl Packing {
 
     /// Returns the number of values packed in one felt.
     #[must_use]
-    pub fn per_felt(self) -> usize {
+    pub(crate) fn per_felt(self) -> usize {
         self.per_felt
     }
 

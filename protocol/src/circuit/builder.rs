@@ -315,7 +315,7 @@ impl Builder {
     /// Adds a matrix that is placed after all matrices from [`Self::matrix`], whenever those are
     /// added. The returned index is a placeholder that counts down from `usize::MAX`;
     /// [`Self::finish`] replaces it once the number of other matrices is known.
-    pub fn last_matrix(&mut self, inputs: usize, outputs: usize) -> usize {
+    pub(crate) fn last_matrix(&mut self, inputs: usize, outputs: usize) -> usize {
         self.trailing_matrices.push(MatrixShape { inputs, outputs });
         usize::MAX - (self.trailing_matrices.len() - 1)
     }
@@ -371,7 +371,7 @@ impl Builder {
     }
 
     /// Returns the range table `[0, 2^bits)`.
-    pub fn range_table(&mut self, bits: usize) -> usize {
+    pub(crate) fn range_table(&mut self, bits: usize) -> usize {
         if let Some(&table) = self.range_tables.get(&bits) {
             return table;
         }
@@ -394,7 +394,7 @@ impl Builder {
     }
 
     /// Like [`Self::lookup`], with any public 0/1 source as the numerator.
-    pub fn lookup_where(
+    pub(crate) fn lookup_where(
         &mut self,
         table: usize,
         inputs: Vec<Expr>,
@@ -453,7 +453,7 @@ impl Builder {
 
     /// Range-checks an uncommitted expression to `[0, 2^bits)`. The expression must not be able to
     /// wrap mod p.
-    pub fn virtual_range(
+    pub(crate) fn virtual_range(
         &mut self,
         name: &str,
         expr: Expr,
@@ -517,7 +517,7 @@ impl Builder {
 
     /// Adds the constraint `expr = 0` for an expression that is known to lie in `[low, high]`. The
     /// call site must justify that bound.
-    pub fn constrain_within(
+    pub(crate) fn constrain_within(
         &mut self,
         name: &str,
         expr: Expr,
@@ -590,7 +590,7 @@ impl Builder {
     /// over the integers: for every admitted witness, each expression must be less than p away from
     /// every entry of its table column. `known` optionally gives a tighter window for each
     /// expression, which the call site must justify.
-    pub fn lookup_over_integers(
+    pub(crate) fn lookup_over_integers(
         &mut self,
         name: &str,
         table: usize,
@@ -658,7 +658,7 @@ impl Builder {
 
     /// Adds a relation, and checks that it cannot wrap mod p. The caller must have proved that the
     /// right-hand side is at most `bound` in absolute value over the integers.
-    pub fn relate(&mut self, relation: Relation, bound: i64) {
+    pub(crate) fn relate(&mut self, relation: Relation, bound: i64) {
         let mut expr = Expr::constant(relation.constant.as_ref().map_or(0, |c| c.0));
         let mut sum_bound: i64 = 0;
         // Every term reads the same row of its blocks. All blocks have equal windows, so the first

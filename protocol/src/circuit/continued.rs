@@ -377,7 +377,7 @@ pub fn state_cells(model: &Int16Model, layer: usize, tokens: usize) -> u64 {
 
 /// Returns log2 of the cells in a *tile*, which divides a committed row and every block of every state.
 #[must_use]
-pub fn state_tile_log(model: &Int16Model) -> usize {
+pub(crate) fn state_tile_log(model: &Int16Model) -> usize {
     // A block of keys is never larger than one of values, nor a tail than a recurrent state.
     let keys = PAGE_LOG + StateLayout::new(model).keys.log;
     let tail = |layer: &Int16Layer| {

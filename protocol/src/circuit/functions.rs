@@ -17,7 +17,7 @@ use super::{BuildError, PublicInput, Sequence, build, segment_count};
 use std::sync::Arc;
 
 /// log2 of the base of the digits.
-pub const LIMB_LOG: usize = 8;
+pub(crate) const LIMB_LOG: usize = 8;
 /// Maximum number of digits of an entry. Five digits hold any `i32`.
 const MAX_LIMBS: usize = 5;
 /// log2 of the maximum number of tiles in a row. It bounds the verifier's work, because a claim on
@@ -207,7 +207,7 @@ impl FunctionLayout {
     /// Returns the function of each of a circuit's claims, or `None` if any is missing from the
     /// layout.
     #[must_use]
-    pub fn functions_of(&self, circuit: &Circuit) -> Option<Vec<&Function>> {
+    pub(crate) fn functions_of(&self, circuit: &Circuit) -> Option<Vec<&Function>> {
         claimed_functions(circuit)
             .map(|(values, vars)| self.find(values, vars))
             .collect()

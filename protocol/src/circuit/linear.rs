@@ -59,7 +59,7 @@ pub fn rounded(builder: &mut Builder, name: &str, blocks: Blocks, e: u8, acc: us
 
 /// Like [`rounded`], for the sum of several accumulators. The caller must guarantee that the sum
 /// stays within [`r1_bound`].
-pub fn rounded_sum(
+pub(crate) fn rounded_sum(
     builder: &mut Builder,
     name: &str,
     blocks: Blocks,
@@ -101,7 +101,7 @@ pub fn rounded_sum(
 
 /// The committed columns of R1. Their lookups are in place, but the caller must still tie them to
 /// an accumulator.
-pub struct R1Columns {
+pub(crate) struct R1Columns {
     /// The column `v` of each block.
     pub v: Vec<u32>,
     /// The column `tau` of each block.
@@ -112,7 +112,13 @@ pub struct R1Columns {
 
 /// Adds the columns `v`, `s`, `c` and `tau` of every block, each with `2^n` rows, and their
 /// lookups.
-pub fn r1_columns(builder: &mut Builder, name: &str, blocks: Blocks, n: usize, e: u8) -> R1Columns {
+pub(crate) fn r1_columns(
+    builder: &mut Builder,
+    name: &str,
+    blocks: Blocks,
+    n: usize,
+    e: u8,
+) -> R1Columns {
     let columns = || {
         vec![
             TableColumn::R1Value { e },
@@ -191,7 +197,7 @@ pub struct Slice<'a> {
 }
 
 /// Like [`requantised`], for the channels of a slice.
-pub fn requantised_slice(
+pub(crate) fn requantised_slice(
     builder: &mut Builder,
     name: &str,
     blocks: Blocks,
@@ -261,7 +267,7 @@ pub fn stopped(
 /// Adds the product `acc(rho_t, rho_n) = sum_k x(rho_t, k) W(k, rho_n)` and returns its index. `W`
 /// is the weight matrix, and `k` runs over its inputs. `input` is the claim on `x` at
 /// `(rho_t, kappa)`.
-pub fn weight_product(
+pub(crate) fn weight_product(
     builder: &mut Builder,
     name: &str,
     input: &Factor,
@@ -295,7 +301,7 @@ pub fn weight_products(
 
 /// Adds the claim on a logical column at `(rho_t, kappa[0..])`, which weight products take as
 /// input.
-pub fn input_claim(builder: &mut Builder, name: &str, x: &Logical) -> Factor {
+pub(crate) fn input_claim(builder: &mut Builder, name: &str, x: &Logical) -> Factor {
     let token_log = builder.circuit().token_log;
     let point = [
         super::shape::rho(0, token_log),
@@ -307,7 +313,7 @@ pub fn input_claim(builder: &mut Builder, name: &str, x: &Logical) -> Factor {
 
 /// Returns the evaluation of a logical column at a boundary point.
 #[must_use]
-pub fn boundary_eval(x: &Logical, coord: fn(usize) -> super::segment::Coord) -> Eval {
+pub(crate) fn boundary_eval(x: &Logical, coord: fn(usize) -> super::segment::Coord) -> Eval {
     let point: Vec<_> = (0..x.lo + x.hi).map(coord).collect();
     x.at(&point)
 }

@@ -88,7 +88,7 @@ impl Segments {
     /// Returns the first oracle of an aggregated opening that is the same as `oracle`. With several
     /// passes, every segment has two oracles: its weights, and then its values.
     #[must_use]
-    pub const fn first_oracle(self, oracle: usize) -> usize {
+    pub(crate) const fn first_oracle(self, oracle: usize) -> usize {
         if oracle.is_multiple_of(2) {
             2 * self.first_pass(oracle / 2)
         } else {

@@ -41,7 +41,7 @@ struct CacheState {
 
 /// A cache of rotary coefficient tables. Clones share the same cache.
 #[derive(Clone, Debug, Default)]
-pub struct RotationCache(Arc<Mutex<CacheState>>);
+pub(crate) struct RotationCache(Arc<Mutex<CacheState>>);
 
 impl RotationCache {
     /// Returns the coefficients of [`rotary::tables`](super::rotary::tables). Equal tables share

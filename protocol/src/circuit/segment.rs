@@ -276,7 +276,7 @@ impl PublicColumn {
     /// Returns whether both columns read the same allocation in the same way. Equal tables in
     /// separate allocations count as different.
     #[must_use]
-    pub fn is_same_as(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_as(&self, other: &Self) -> bool {
         match (self, other) {
             (
                 Self::Table {
@@ -399,7 +399,7 @@ impl Circuit {
 
     /// Returns the number of tiles along a matrix's input and output axes.
     #[must_use]
-    pub const fn tile_grid(&self, m: &MatrixShape) -> (usize, usize) {
+    pub(crate) const fn tile_grid(&self, m: &MatrixShape) -> (usize, usize) {
         (m.inputs >> self.tile_k_log, m.outputs >> self.tile_n_log)
     }
 
@@ -451,7 +451,7 @@ impl Circuit {
     /// Returns the number of claims on function columns: one per column if the function tables are
     /// opened, otherwise 0.
     #[must_use]
-    pub fn function_claims(&self) -> usize {
+    pub(crate) fn function_claims(&self) -> usize {
         self.functions
             .as_ref()
             .map_or(0, |_| claimed_functions(self).count())

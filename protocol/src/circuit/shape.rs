@@ -102,13 +102,13 @@ impl Logical {
 
     /// Returns the evaluation at the first `lo + hi` coordinates of `rho`.
     #[must_use]
-    pub fn at_rho(&self) -> Eval {
+    pub(crate) fn at_rho(&self) -> Eval {
         self.at(&rho(0, self.lo + self.hi))
     }
 
     /// Returns the evaluation of block `b` alone at `lo`.
     #[must_use]
-    pub fn block_at(&self, b: usize, lo: Vec<Coord>) -> Eval {
+    pub(crate) fn block_at(&self, b: usize, lo: Vec<Coord>) -> Eval {
         Eval {
             blocks: self.blocks.get(b).copied().into_iter().collect(),
             lo,

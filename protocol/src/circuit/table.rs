@@ -322,7 +322,7 @@ impl Table {
     /// Returns the row rule and columns of a table whose entries are bit fields of the row index.
     /// Each column is given as `(offset, fields)`.
     #[must_use]
-    pub fn of_fields(columns: &[(i64, Vec<Field>)]) -> (RowIndex, Vec<TableColumn>) {
+    pub(crate) fn of_fields(columns: &[(i64, Vec<Field>)]) -> (RowIndex, Vec<TableColumn>) {
         let column = |(offset, fields): &(i64, Vec<Field>)| TableColumn::Fields {
             offset: *offset,
             fields: fields.clone(),

@@ -18,7 +18,7 @@ use super::table::{RowIndex, TableColumn};
 use std::ops::RangeInclusive;
 
 /// Number of bits in the low limb.
-pub const LIMB_LOG: usize = 8;
+pub(crate) const LIMB_LOG: usize = 8;
 /// Supported values of the rounding shift `e`.
 pub const E_RANGE: RangeInclusive<u8> = 9..=16;
 /// Base tag of the saturation tables; log2 of the row count is added to it. A tag separates a
@@ -52,7 +52,7 @@ pub fn r2_bounds(e: u8) -> (i64, i64) {
 /// Adds the columns `r`, `d`, `h`, `H`, `s`, `c` and `tau` of every block, and the relations that
 /// tie them to the sums of the `accumulators` of limb 0 and limb 1. The caller must
 /// guarantee that those sums stay within [`r2_bounds`].
-pub fn round_wide(
+pub(crate) fn round_wide(
     builder: &mut Builder,
     name: &str,
     blocks: Blocks,

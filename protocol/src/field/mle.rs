@@ -121,12 +121,12 @@ const INT_OFFSET: i32 = 1 << 20;
 /// A vector of extension-field weights, unpacked by coordinate for repeated inner products with
 /// small integers.
 #[derive(Clone, Debug)]
-pub struct IntWeights(Vec<WeightRow>);
+pub(crate) struct IntWeights(Vec<WeightRow>);
 
 impl IntWeights {
     /// Unpacks the weights into their four base-field coordinates.
     #[must_use]
-    pub fn new(weights: &[QM31]) -> Self {
+    pub(crate) fn new(weights: &[QM31]) -> Self {
         Self(
             weights
                 .chunks(1 << INT_ROW_LOG)
@@ -137,7 +137,7 @@ impl IntWeights {
 
     /// Returns the inner product with `v` over their common prefix.
     #[must_use]
-    pub fn inner(&self, v: &[i32]) -> QM31 {
+    pub(crate) fn inner(&self, v: &[i32]) -> QM31 {
         let rows = self.0.iter().zip(v.chunks(1 << INT_ROW_LOG));
         rows.fold(ZERO, |sum, (row, v)| sum + row.inner(v))
     }

@@ -14,7 +14,8 @@ mod poly;
 
 pub(crate) use block_weights::BlockWeights;
 pub use element::Element;
-pub use mle::{IntWeights, fold, mle_eval_base};
+pub(crate) use mle::IntWeights;
+pub use mle::{fold, mle_eval_base};
 pub use mle_of_values::*;
 pub use multiply::multiply;
 pub use poly::RoundPoly;

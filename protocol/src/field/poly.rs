@@ -59,7 +59,7 @@ impl<const D: usize, V: Copy> RoundPoly<D, V> {
 
     /// Like [`Self::eval`], on any machine.
     #[must_use]
-    pub fn eval_at<E, F>(&self, claim: F, r: E) -> F
+    pub(crate) fn eval_at<E, F>(&self, claim: F, r: E) -> F
     where
         E: Element,
         F: From<V> + AddAssign + Mul<E, Output = F>,

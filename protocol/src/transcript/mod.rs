@@ -13,7 +13,8 @@ mod suite;
 
 pub use blake2s::{Blake2s, JOINT_PERSONAL, LEAF_PERSONAL, NODE_PERSONAL};
 pub use machine::{Absorbed, Machine};
-pub use poseidon252::{Poseidon252, digest_of_large};
+pub use poseidon252::Poseidon252;
+pub(crate) use poseidon252::digest_of_large;
 pub use stitch::{ForkKind, Seed, fork};
 pub use suite::{Datum, Digest, ForkName, HashSuite, domain};
 
@@ -22,7 +23,7 @@ use std::marker::PhantomData;
 
 /// Hashes that a stretched challenge costs per unit of degree. A challenge with the error `d / q`
 /// then gives a prover `1 / (17 q)` per hash, which is below 2^-128; 16 would fall just short.
-pub const HASHES_PER_DEGREE: usize = 17;
+pub(crate) const HASHES_PER_DEGREE: usize = 17;
 /// The degree that every stretched challenge pays for. It covers the rounds of all sumchecks.
 const MIN_DEGREE: usize = 5;
 

@@ -31,19 +31,19 @@ pub mod domain {
     pub const DIGEST: u8 = 7;
     /// This domain and the following ones are for suites that do not encode all absorbed data as
     /// bytes.
-    pub const ABSORB_FELTS: u8 = 8;
+    pub(crate) const ABSORB_FELTS: u8 = 8;
     /// Absorbing a digest.
-    pub const ABSORB_DIGEST: u8 = 9;
+    pub(crate) const ABSORB_DIGEST: u8 = 9;
     /// Absorbing a 64-bit number.
-    pub const ABSORB_U64: u8 = 10;
+    pub(crate) const ABSORB_U64: u8 = 10;
     /// Absorbing 32-bit words.
-    pub const ABSORB_U32S: u8 = 11;
+    pub(crate) const ABSORB_U32S: u8 = 11;
     /// Hashing a large input before it is absorbed.
     pub const LARGE: u8 = 12;
     /// Merkle leaves, in suites that have no personalisation field.
-    pub const LEAF: u8 = 16;
+    pub(crate) const LEAF: u8 = 16;
     /// Leaves of joint trees, in suites that have no personalisation field.
-    pub const JOINT_LEAF: u8 = 17;
+    pub(crate) const JOINT_LEAF: u8 = 17;
     /// A statement, as a compressed proof names it.
     pub const CLAIM: u8 = 32;
     /// A key and a claim, as the proof for a contract names them.

@@ -18,7 +18,7 @@ use stwo::core::circle::{CirclePointIndex, M31_CIRCLE_LOG_ORDER};
 
 /// log2 of the largest supported codeword length. The circle group has order `2^31`, and a canonic
 /// coset needs one spare bit.
-pub const MAX_LOG_WORD: u32 = 28;
+pub(crate) const MAX_LOG_WORD: u32 = 28;
 
 type Point = (M31, M31);
 

@@ -19,7 +19,7 @@
 
 mod aggregated;
 
-pub use aggregated::{BatchedFork, verify_batched_fork};
+pub(crate) use aggregated::verify_batched_fork;
 
 use super::affine::{Affine, Equations, MAX_FACTORS, Padded, padded};
 use super::boundary;
@@ -105,7 +105,7 @@ pub fn max_pads(params: &OpeningParams) -> usize {
 /// Returns an upper bound on the number of equations that the steps record: two for the LogUp root,
 /// one per further layer, and one each for the products, the columns and the output.
 #[must_use]
-pub fn equation_count(circuit: &Circuit) -> usize {
+pub(crate) fn equation_count(circuit: &Circuit) -> usize {
     circuit.tree_log() + 4
 }
 

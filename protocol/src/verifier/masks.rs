@@ -35,7 +35,7 @@ fn as_references(column: &PublicColumn) -> Option<&LogitNoise> {
 
 impl StatementMasks {
     /// Reads the statement's masks and bounds if its circuit refers to them.
-    pub fn for_circuit(
+    pub(crate) fn for_circuit(
         circuit: &Circuit,
         descriptor: &Descriptor,
         text: Text<'_>,

@@ -30,7 +30,7 @@ pub struct SecurityParams {
 
 impl SecurityParams {
     /// The largest valid [`Self::g_seed`]. Nobody can grind that many bits.
-    pub const MAX_G_SEED: u8 = 63;
+    pub(crate) const MAX_G_SEED: u8 = 63;
 
     /// Returns parameters for at least 100 bits of security at rate `2^-blowup_log` (unique
     /// decoding, no conjecture).

@@ -9,7 +9,7 @@
 
 use super::error::VerifyError;
 use super::logup::LeafClaim;
-use super::points::{Points, checked_eq_at_index, coordinates, mask_value, public_eval_with};
+use super::points::{Points, checked_eq_at_index, coordinates, mask_eval, public_eval_with};
 use super::product::powers;
 use super::statement_data::{InCircuit, StatementData};
 use super::tables;
@@ -291,7 +291,7 @@ impl<'a, V: Value<E>, E: Element> PlanBuilder<'a, V, E> {
                         V::Form::from(input.beta - signed_ext(i64::from(table.tag)).into());
                     let values = match self.statement.table(i, lo) {
                         Some(values) => values.into_iter().map(V::Form::from).collect(),
-                        None => tables::table_values(self.circuit, i, lo, input.tables)?,
+                        None => tables::column_values(self.circuit, i, lo, input.tables)?,
                     };
                     for (value, &a) in values.into_iter().zip(&alphas[1..]) {
                         fingerprint -= value * a;
@@ -505,7 +505,7 @@ pub(super) fn public_value<E: Element>(
                 (circuit.public.get(i as usize)).ok_or_else(|| missing("a public column", i))?;
             public_eval_with(circuit, (i as usize, column), z, statement)
         }
-        Source::Mask => mask_value(circuit, z),
+        Source::Mask => mask_eval(circuit, z),
         // The builder never lets a sum be multiplied, so a sum is only read at rho, where its
         // products give its value.
         Source::Sum(i) => Err(missing("a sum away from rho", i)),

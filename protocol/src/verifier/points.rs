@@ -146,7 +146,8 @@ fn check_length(step: &'static str, found: usize, expected: usize) -> Result<(),
 /// # Errors
 /// [`VerifyError::Point`] or [`VerifyError::Dangling`] if the circuit refers to a missing
 /// coordinate, selection or row.
-pub fn public_factor(
+#[cfg(test)]
+pub(crate) fn public_factor(
     circuit: &Circuit,
     points: &Points,
     factor: &Factor,
@@ -218,12 +219,7 @@ fn selection_eval<E: Element>(
 /// # Errors
 /// [`VerifyError::Point`]; [`VerifyError::Count`] if the mask has the wrong number of rows;
 /// [`VerifyError::Dangling`] if a key index is out of range.
-pub fn mask_eval(circuit: &Circuit, z: &[QM31]) -> Result<QM31, VerifyError> {
-    mask_value(circuit, z)
-}
-
-/// Like [`mask_eval`], on any machine.
-pub(super) fn mask_value<E: Element>(circuit: &Circuit, z: &[E]) -> Result<E, VerifyError> {
+pub(super) fn mask_eval<E: Element>(circuit: &Circuit, z: &[E]) -> Result<E, VerifyError> {
     visible_keys_eval(
         &circuit.visible,
         MaskShape {
@@ -474,7 +470,7 @@ pub fn tile_weights<E: Element>(
 ///
 /// # Errors
 /// [`VerifyError::Point`] if kappa or rho is too short.
-pub fn tile_point<E: Element>(
+pub(crate) fn tile_point<E: Element>(
     circuit: &Circuit,
     points: &Points<E>,
 ) -> Result<Vec<E>, VerifyError> {

@@ -188,7 +188,7 @@ pub fn extend_rho<M: Machine>(
 ///
 /// # Errors
 /// [`VerifyError::Count`] naming the part.
-pub fn check_counts<V>(
+pub(crate) fn check_counts<V>(
     circuit: &Circuit,
     row_log: usize,
     proof: &ClaimsProof<V>,

@@ -54,7 +54,7 @@ impl OpeningParams {
 ///
 /// # Errors
 /// As [`LazyStatement::segment_circuit`].
-pub fn seed_bits(model: &Registered, statement: &LazyStatement) -> Result<u32, VerifyError> {
+pub(crate) fn seed_bits(model: &Registered, statement: &LazyStatement) -> Result<u32, VerifyError> {
     let circuit = |span| {
         let built = SpanCircuit::merged(model, statement, span, MaskStorage::Statement)?;
         Ok(Cow::Owned(built.circuit))

@@ -51,17 +51,7 @@ pub fn absorb<M: Machine, V: Value<M::Element>>(
 ///
 /// # Errors
 /// [`VerifyError::Dangling`] for a value that is missing.
-pub fn column_values<V: Value>(
-    circuit: &Circuit,
-    index: usize,
-    row_point: &[QM31],
-    claims: &[V],
-) -> Result<Vec<V::Form>, VerifyError> {
-    table_values(circuit, index, row_point, claims)
-}
-
-/// Like [`column_values`], on any machine.
-pub(super) fn table_values<E: Element, V: Value<E>>(
+pub(super) fn column_values<E: Element, V: Value<E>>(
     circuit: &Circuit,
     index: usize,
     row_point: &[E],

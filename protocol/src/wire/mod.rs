@@ -40,9 +40,8 @@ pub use monitoring::{
     ItemEntry, ItemPhase, JobEntry, JobItems, JobItemsGet, JobLog, JobLogAfter, JobState, Jobs,
     JobsAfter, LogEntry, Status, StatusGet, WorkerEntry, Workers, WorkersAfter,
 };
-pub use outline::{
-    CHUNK_BYTES, CHUNK_DIGEST_BYTES, MAX_CHUNKS, Outline, OutlineBuilder, OutlineMismatch,
-};
+pub(crate) use outline::MAX_CHUNKS;
+pub use outline::{CHUNK_BYTES, Outline, OutlineBuilder, OutlineMismatch};
 
 pub use peer::{
     Coordinators, CoordinatorsGet, Kept, KeptGet, PeerAdd, PeerAdded, PeerBulk, PeerEntry,
@@ -66,9 +65,9 @@ pub const ALPN_PEER: &[u8] = b"obelysk-peer/2";
 /// elliptic-curve key is under 1 KiB.
 pub const MAX_ENROL_BYTES: u32 = 4096;
 /// Maximum size of a certificate or certificate request. Obelysk's own are under 1 KiB.
-pub const MAX_CERTIFICATE_BYTES: usize = 3072;
+pub(crate) const MAX_CERTIFICATE_BYTES: usize = 3072;
 /// Size of an Ed25519 signature in bytes.
-pub const SIGNATURE_BYTES: usize = 64;
+pub(crate) const SIGNATURE_BYTES: usize = 64;
 /// Maximum number of coordinators in a cluster. Consensus among more than seven is slower without
 /// being safer.
 pub const MAX_ADDRESSES: usize = 8;
@@ -108,7 +107,7 @@ pub const MAX_ITEMS: usize = MAX_PAGE * WorkKind::EVERY.len();
 /// Highest priority of a job.
 pub const MAX_PRIORITY: u8 = 9;
 /// Maximum length of a release string. Semantic versions with build metadata are under 64 bytes.
-pub const MAX_RELEASE_BYTES: usize = 64;
+pub(crate) const MAX_RELEASE_BYTES: usize = 64;
 /// Maximum value of a permille field.
 pub const PERMILLE: u32 = 1000;
 

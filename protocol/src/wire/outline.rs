@@ -15,10 +15,10 @@ use super::{BlobRef, MAX_CHUNK_BYTES};
 /// Size of a chunk in bytes. Only the last chunk of a blob may be shorter.
 pub const CHUNK_BYTES: u64 = MAX_CHUNK_BYTES as u64;
 /// Size of one chunk's entry in an outline, in bytes.
-pub const CHUNK_DIGEST_BYTES: usize = 32;
+pub(crate) const CHUNK_DIGEST_BYTES: usize = 32;
 /// Maximum number of chunks in a blob. This allows 4 TiB, more than a segment of any model, with an
 /// outline of 128 MiB.
-pub const MAX_CHUNKS: u64 = 1 << 22;
+pub(crate) const MAX_CHUNKS: u64 = 1 << 22;
 
 /// Blobs are hashed without a key.
 const UNKEYED: hazmat::Mode<'static> = hazmat::Mode::Hash;

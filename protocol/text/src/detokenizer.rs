@@ -109,7 +109,7 @@ impl<T: Tokenize> Detokenizer<T> {
 
     /// Returns whether a completion that follows `before` decodes to `text`, with or without its
     /// final end-of-sequence token. If the model has no `eos_ids`, any special token counts as one.
-    pub fn completion_matches(
+    pub(crate) fn completion_matches(
         &self,
         before: &[u32],
         completion: &[u32],
@@ -122,7 +122,7 @@ impl<T: Tokenize> Detokenizer<T> {
     }
 
     /// Returns the text of a completion up to the first of its `stops`, or `None` if it has none.
-    pub fn before_stop(
+    pub(crate) fn before_stop(
         &self,
         before: &[u32],
         completion: &[u32],

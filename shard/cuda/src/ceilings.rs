@@ -53,7 +53,7 @@ impl Ceilings {
     /// Estimates the time in which this many such GPUs together commit to and prove a layer of
     /// Llama 3 70B for 1,024 tokens. The scheduler compares nodes by it.
     #[must_use]
-    pub fn layer_seconds(&self, gpus: usize) -> f64 {
+    pub(crate) fn layer_seconds(&self, gpus: usize) -> f64 {
         let products = self.tensor_products.unwrap_or(self.dot_products);
         let kernel_seconds = LAYER_BYTES / self.copy_bytes + LAYER_BYTE_PRODUCTS / products;
         kernel_seconds / gpus as f64 + LAYER_HOST_SECONDS

@@ -76,7 +76,7 @@ impl<D: Device> Metered<D> {
     }
 
     /// Returns the names of the kernels that were launched since the last call.
-    pub fn take_launched(&self) -> BTreeSet<&'static str> {
+    pub(crate) fn take_launched(&self) -> BTreeSet<&'static str> {
         std::mem::take(&mut self.launched.lock().unwrap_or_else(PoisonError::into_inner))
     }
 

@@ -48,19 +48,7 @@ pub fn compress(
     Err(GateError::TooLarge)
 }
 
-/// Derives the keys that [`compress`] returns, without a proof. There is at least one.
-///
-/// # Errors
-/// As [`compress`].
-pub fn derive_keys<B: Backend>(
-    backend: &B,
-    tree: &Tree<'_>,
-    progress: &Progress<'_>,
-) -> Result<Vec<Key>, GateError> {
-    derive_later_keys(backend, tree, Vec::new(), Vec::new(), progress)
-}
-
-/// Like [`derive_keys`], given the keys of some first steps, and those of the next leaves.
+/// Derives the keys of a tree, given the keys of some first steps, and those of the next leaves.
 ///
 /// # Errors
 /// As [`compress`].

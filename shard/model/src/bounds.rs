@@ -13,26 +13,26 @@ pub const P: i64 = (1 << 31) - 1;
 /// Allowed values of `e`, the right shift of an accumulator.
 pub const E_RANGE: RangeInclusive<u8> = 4..=12;
 /// Allowed values of the requantisation multiplier m.
-pub const M_RANGE: RangeInclusive<i32> = 1..=255;
+pub(crate) const M_RANGE: RangeInclusive<i32> = 1..=255;
 /// Largest weight magnitude.
-pub const WEIGHT_MAX: i64 = 127;
+pub(crate) const WEIGHT_MAX: i64 = 127;
 /// Largest embedding sum: the word, position and token type embeddings, each at full scale.
-pub const EMBED_SUM_MAX: i64 = 3 * WEIGHT_MAX;
+pub(crate) const EMBED_SUM_MAX: i64 = 3 * WEIGHT_MAX;
 /// Smallest eps of a norm. Even an all-zero row must have an inverse square root.
-pub const NORM_EPS_MIN: u64 = 1 << 14;
+pub(crate) const NORM_EPS_MIN: u64 = 1 << 14;
 /// Largest eps of a norm. For every wide norm, the model check also ensures that eps plus the sum
 /// of squares stays within the circuit's `MAX_SUM_OF_SQUARES`. Norms with two limbs allow less,
 /// which the circuit enforces at registration.
-pub const NORM_EPS_MAX: u64 = 1 << 56;
+pub(crate) const NORM_EPS_MAX: u64 = 1 << 56;
 /// Largest width of an encoder.
-pub const ENCODER_WIDTH_MAX: u32 = 8192;
+pub(crate) const ENCODER_WIDTH_MAX: u32 = 8192;
 /// Largest width of a decoder. Up to a width of 16,512, a sum of limb products together with its
 /// two parts stays below p.
-pub const DECODER_WIDTH_MAX: u32 = 16_384;
+pub(crate) const DECODER_WIDTH_MAX: u32 = 16_384;
 /// Largest residual shift, which keeps the scaled sum below `2^30`. At registration the circuit
 /// checks whether the following norm can accept the result; an encoder's norm allows shifts up
 /// to 6.
-pub const RESIDUAL_SHIFT_MAX: u8 = 7;
+pub(crate) const RESIDUAL_SHIFT_MAX: u8 = 7;
 
 /// Returns the largest accumulator magnitude for which requantisation by `2^e` has exactly one
 /// witness mod p.
@@ -60,7 +60,7 @@ pub fn score_window(head_dim: u32, score_shift: u8) -> i32 {
 /// Returns whether the equation for `2^shift x + rho` (a residual sum `x` and its rounding
 /// remainder `rho`) keeps `|x| < 127 * 2^16`, given the largest magnitude of its right-hand side.
 #[must_use]
-pub fn residual_fits(magnitude: i64, shift: u8) -> bool {
+pub(crate) fn residual_fits(magnitude: i64, shift: u8) -> bool {
     magnitude + (1 << shift) < 254i64 << (shift + 15)
 }
 
@@ -68,7 +68,7 @@ pub fn residual_fits(magnitude: i64, shift: u8) -> bool {
 /// `ceil(||q||_2) * 32320`, where 32320 (`NORM_L2`) bounds the L2 norm of that output. A norm
 /// reader is a matrix whose input is a norm's output.
 #[must_use]
-pub fn norm_reader_bound(row: &[i8]) -> i64 {
+pub(crate) fn norm_reader_bound(row: &[i8]) -> i64 {
     let sum_of_squares: u64 = row
         .iter()
         .map(|&q| u64::from(q.unsigned_abs()).pow(2))
@@ -93,7 +93,7 @@ pub fn window_bound(row: &[i8], lo: i64, hi: i64) -> i64 {
 /// Returns the smallest and largest `sum q_k x_k`, where each input `x_k` ranges over its own
 /// interval in `windows`.
 #[must_use]
-pub fn row_span(row: &[i8], windows: &[(i64, i64)]) -> (i64, i64) {
+pub(crate) fn row_span(row: &[i8], windows: &[(i64, i64)]) -> (i64, i64) {
     let mut max_sum = 0i64;
     let mut min_sum = 0i64;
     for (&q, &(lo, hi)) in row.iter().zip(windows) {
@@ -107,7 +107,7 @@ pub fn row_span(row: &[i8], windows: &[(i64, i64)]) -> (i64, i64) {
 
 /// Returns the minimum and maximum of an activation table.
 #[must_use]
-pub fn activation_window(table: &[i16]) -> (i64, i64) {
+pub(crate) fn activation_window(table: &[i16]) -> (i64, i64) {
     let lo = table.iter().copied().min().unwrap_or(0);
     let hi = table.iter().copied().max().unwrap_or(0);
     (i64::from(lo), i64::from(hi))

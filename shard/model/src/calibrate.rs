@@ -39,7 +39,7 @@ pub struct Ranges {
 /// First and second moments of a linear layer's input. If the input comes from a norm, they
 /// describe the normalised value before gain and bias.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Moments {
+pub(crate) struct Moments {
     token_count: usize,
     /// Sum of each channel's values.
     sum: Vec<f64>,
@@ -73,7 +73,7 @@ impl Ranges {
 
     /// Returns the largest magnitude over all channels.
     #[must_use]
-    pub fn max_abs(&self) -> f64 {
+    pub(crate) fn max_abs(&self) -> f64 {
         self.lo
             .iter()
             .chain(&self.hi)
@@ -84,7 +84,7 @@ impl Ranges {
 
 impl Moments {
     /// Accumulates `values`, a `channels x tokens` array.
-    pub fn extend(&mut self, values: &[f32], tokens: usize) {
+    pub(crate) fn extend(&mut self, values: &[f32], tokens: usize) {
         let channels = values.len() / tokens;
         if self.sum.is_empty() {
             self.sum = vec![0.0; channels];
@@ -108,7 +108,7 @@ impl Moments {
 
     /// Returns the mean of each channel.
     #[must_use]
-    pub fn mean(&self) -> Vec<f64> {
+    pub(crate) fn mean(&self) -> Vec<f64> {
         self.sum
             .iter()
             .map(|s| s / self.token_count.max(1) as f64)
@@ -117,7 +117,7 @@ impl Moments {
 
     /// Returns the covariance matrix of the channels, row-major.
     #[must_use]
-    pub fn covariance(&self) -> Vec<f64> {
+    pub(crate) fn covariance(&self) -> Vec<f64> {
         let mean = self.mean();
         let n = self.token_count.max(1) as f64;
         let channels = mean.len();
@@ -158,7 +158,7 @@ impl Calibration {
     /// Returns the moments of a node that is the input of a linear layer. They are empty for other
     /// nodes.
     #[must_use]
-    pub fn moments(&self, id: NodeId) -> &Moments {
+    pub(crate) fn moments(&self, id: NodeId) -> &Moments {
         &self.moments[id]
     }
 

@@ -303,7 +303,7 @@ impl PackedMatrix {
     /// Multiplies the first `outputs` rows by all columns, in parallel chunks of rows, and returns
     /// the result of `map` for each chunk in row order. `map` receives a chunk's row range and its
     /// products, indexed by `(n - rows.start) * columns + t`.
-    pub fn map_products<T: Send>(
+    pub(crate) fn map_products<T: Send>(
         &self,
         outputs: usize,
         columns: &[i16],
@@ -365,7 +365,7 @@ pub fn stride(inputs: usize) -> usize {
 /// Multiplies several matrices by the same columns and concatenates the results. Each matrix's
 /// result is indexed by `n * columns + t`.
 #[must_use]
-pub fn multiply_all<'a>(
+pub(crate) fn multiply_all<'a>(
     matrices: impl IntoIterator<Item = &'a PackedMatrix> + Clone,
     columns: &[i16],
 ) -> Vec<i32> {

@@ -319,7 +319,8 @@ fn read(path: &Path) -> Result<Vec<u8>, StoreError> {
 
 /// Returns the canonical encoding of a segment's weights, including the digest.
 #[must_use]
-pub fn encode_segment(segment: &SegmentWeights) -> Vec<u8> {
+#[cfg(test)]
+pub(crate) fn encode_segment(segment: &SegmentWeights) -> Vec<u8> {
     let mut out = Vec::with_capacity(
         segment
             .matrices
@@ -371,7 +372,8 @@ fn stream_segment(
 ///
 /// # Errors
 /// Returns a description of the defect if the bytes are not a valid segment.
-pub fn decode_segment(bytes: &[u8]) -> Result<SegmentWeights, &'static str> {
+#[cfg(test)]
+pub(crate) fn decode_segment(bytes: &[u8]) -> Result<SegmentWeights, &'static str> {
     match segment_reader::decode(&mut &bytes[..], bytes.len() as u64) {
         Ok((segment, _)) => Ok(segment),
         Err(ReadError::Invalid(reason)) => Err(reason),

@@ -13,7 +13,8 @@ mod resources;
 mod run;
 
 pub use costs::{Cost, Costs};
-pub use outline::{add_logit_cap, for_default_registration as default_outline};
+pub use outline::add_logit_cap;
+pub use outline::for_default_registration as default_outline;
 pub use resources::{
     DEFAULT_RATE, LOGUP_BYTES, MAX_RETAINED_CODEWORD_BYTES, ResourceEstimate, SegmentEstimate,
     segment_memory_bytes,

@@ -40,7 +40,7 @@ pub fn run<R>(work: impl FnOnce() -> R) -> R {
 /// Returns the number of f32 lanes in the widest vector that [`float_dots`] can use on this CPU: 16
 /// or 8.
 #[must_use]
-pub fn float_lanes() -> usize {
+pub(crate) fn float_lanes() -> usize {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("avx512f") {
         return 16;
@@ -55,7 +55,7 @@ pub fn float_lanes() -> usize {
 /// Panics if a row is shorter than the number of inputs in the panel.
 #[inline(always)]
 #[must_use]
-pub fn float_dots<const R: usize, const LANES: usize>(
+pub(crate) fn float_dots<const R: usize, const LANES: usize>(
     rows: [&[f32]; R],
     panel: &[f32],
 ) -> [[f32; LANES]; R] {

@@ -243,7 +243,7 @@ impl DecoderSlots {
 
 /// Returns the expected `(name, K, N)` of every matrix of an int8 decoder layer, in slot order.
 #[must_use]
-pub fn decoder_shapes(descriptor: &Decoder) -> Vec<(String, usize, usize)> {
+pub(crate) fn decoder_shapes(descriptor: &Decoder) -> Vec<(String, usize, usize)> {
     let width = descriptor.width as usize;
     let ffn = descriptor.ffn as usize;
     // A head is split into parts of `part_size` channels, a power of two. Queries and keys have
@@ -294,7 +294,10 @@ pub fn decoder_embed_shapes(descriptor: &Decoder) -> Vec<(String, usize, usize)>
 
 /// Returns the expected `(name, K, N)` of every matrix in segment `index` of an int8 decoder.
 #[must_use]
-pub fn decoder_segment_shapes(descriptor: &Decoder, index: usize) -> Vec<(String, usize, usize)> {
+pub(crate) fn decoder_segment_shapes(
+    descriptor: &Decoder,
+    index: usize,
+) -> Vec<(String, usize, usize)> {
     match index {
         0 => decoder_embed_shapes(descriptor),
         l if l <= descriptor.layers.len() => decoder_shapes(descriptor),
@@ -310,7 +313,7 @@ pub fn decoder_segment_shapes(descriptor: &Decoder, index: usize) -> Vec<(String
 /// slice.
 pub mod int16_slot {
     /// Query, key and value projections.
-    pub const QKV: [usize; 3] = [0, 1, 2];
+    pub(crate) const QKV: [usize; 3] = [0, 1, 2];
     /// Attention output projection.
     pub const O: usize = 3;
     /// Gate projection, whose output goes through the activation function.

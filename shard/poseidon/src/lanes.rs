@@ -126,12 +126,12 @@ mod x86 {
     use std::arch::x86_64::*;
 
     #[target_feature(enable = "avx512f")]
-    pub fn with_avx512(states: &mut [State]) {
+    pub(crate) fn with_avx512(states: &mut [State]) {
         permute::<__m512i>(states);
     }
 
     #[target_feature(enable = "avx2")]
-    pub fn with_avx2(states: &mut [State]) {
+    pub(crate) fn with_avx2(states: &mut [State]) {
         permute::<__m256i>(states);
     }
 

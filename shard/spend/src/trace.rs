@@ -207,7 +207,7 @@ impl Trace {
 /// Applies a link to `column`: each entry `(to, from)` adds the cell at step `from` to step `to` of
 /// the result.
 #[must_use]
-pub fn apply_link(entries: &[(usize, usize)], column: &Column) -> Column {
+pub(crate) fn apply_link(entries: &[(usize, usize)], column: &Column) -> Column {
     let mut out = [M31::default(); STEPS];
     entries
         .iter()

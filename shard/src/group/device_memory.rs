@@ -52,7 +52,7 @@ impl SpanNeeds {
     }
 
     /// Returns whether the step might not fit even if all other weights are evicted.
-    pub fn is_starved(&self, available: usize) -> bool {
+    pub(crate) fn is_starved(&self, available: usize) -> bool {
         self.remainder(available, STARVED_MEMORY_FACTOR) == 0
     }
 

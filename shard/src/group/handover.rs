@@ -21,7 +21,7 @@ impl<B: Backend> Clone for HiddenState<B> {
 impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
     /// Names the group that the same devices take next. A GPU prepares its first span meanwhile.
     #[must_use]
-    pub fn with_next_group(self, next_group: Option<&'a Group>) -> Self {
+    pub(crate) fn with_next_group(self, next_group: Option<&'a Group>) -> Self {
         Self { next_group, ..self }
     }
 

@@ -64,7 +64,7 @@ impl<B: Backend> MaskedSpan<B> {
         self.cached.as_ref().map_or(0, |_| self.witness_bytes)
     }
 
-    pub fn evict_witness(&mut self) {
+    pub(crate) fn evict_witness(&mut self) {
         self.cached = None;
         self.claim = None;
     }

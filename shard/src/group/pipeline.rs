@@ -210,7 +210,7 @@ pub(crate) fn interleave<T>(per_device: Vec<Vec<T>>) -> Vec<T> {
 
 impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     /// Describes the span at `index` as the one that follows the running span.
-    pub fn next_span(&self, index: usize) -> Option<NextSpan> {
+    pub(crate) fn next_span(&self, index: usize) -> Option<NextSpan> {
         self.spans.get(index).map(|next| NextSpan {
             span: next.span.clone(),
             needs_witness: next.cached.is_none(),
@@ -294,7 +294,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     }
 
     /// Builds the first span's circuits and loads the weights that fit, while `is_idle`.
-    pub fn preload(&mut self, input: &PublicInput, is_idle: &mut dyn FnMut() -> bool) {
+    pub(crate) fn preload(&mut self, input: &PublicInput, is_idle: &mut dyn FnMut() -> bool) {
         if self.spans.is_empty() || !is_idle() {
             return;
         }
@@ -411,7 +411,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
 
     /// Computes and caches the witness of the span at `index`. Its output goes to `next`, or to
     /// `on_output` if it ends the group.
-    pub fn compute_witness(
+    pub(crate) fn compute_witness(
         &mut self,
         index: usize,
         input: &PublicInput,
@@ -526,7 +526,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     /// It first drops codewords, which take most of the memory and are quick to re-encode, then
     /// compacts witnesses, and then evicts that segment first. A device with dedicated memory evicts
     /// all witnesses before what is retained of them, and that before any Merkle tree.
-    pub fn evict_to_budget(&mut self, newest: usize) {
+    pub(crate) fn evict_to_budget(&mut self, newest: usize) {
         self.spill_products(newest);
         self.shrink_to(self.cache_budget(), newest);
         self.claim_witnesses();
@@ -576,7 +576,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     ///
     /// Folded rows are long and pile up. The head needs the most working memory, so it goes first.
     /// A GPU makes room for it instead.
-    pub fn head_first(&mut self) -> Vec<usize> {
+    pub(crate) fn head_first(&mut self) -> Vec<usize> {
         let has_head = self
             .spans
             .last()
@@ -654,7 +654,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     /// Proves the claims of the span at `index` with `prove`, and reduces them to one folded row
     /// for each oracle. The span at `next` is prepared meanwhile, and `prove` receives it if it
     /// follows this one in the model.
-    pub fn reduce_span(
+    pub(crate) fn reduce_span(
         &mut self,
         index: usize,
         next: Option<usize>,
@@ -835,7 +835,7 @@ impl<B: Backend> AssignedSpan<B> {
         self.cached.is_none() || !has_codewords
     }
 
-    pub fn evict_witness(&mut self) {
+    pub(crate) fn evict_witness(&mut self) {
         if let Some(cached) = self.cached.take() {
             self.tree = Some(cached.into_tree());
             self.claim.resize(self.claim.bytes().min(self.bytes()));
@@ -865,7 +865,7 @@ impl<B: Backend> AssignedSpan<B> {
     }
 
     /// Takes the segment's committed witness from the cache, or recomputes it if it was evicted.
-    pub fn take_or_recompute<S: HashSuite>(
+    pub(crate) fn take_or_recompute<S: HashSuite>(
         &mut self,
         backend: &B,
         model: &LoadedModel<S, B>,

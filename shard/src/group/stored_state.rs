@@ -30,7 +30,7 @@ impl StoredState {
     }
 
     /// Splits the state into runs, and shares those that `earlier` has at the same position.
-    pub fn share_with(&mut self, earlier: &Self) {
+    pub(crate) fn share_with(&mut self, earlier: &Self) {
         let earlier = match earlier {
             Self::Whole(_) => &[][..],
             Self::Runs(runs) => runs,

@@ -110,7 +110,7 @@ pub(crate) struct ValueTreeRelay<B: CommitKernels> {
 impl<B: CommitKernels> ValueTreeRelay<B> {
     /// Creates the relay of every device for a tree of `2^log_n` leaves, and the receiver that gets
     /// the builder after the last segment.
-    pub fn for_devices(
+    pub(crate) fn for_devices(
         log_n: u32,
         segments: usize,
         devices: usize,

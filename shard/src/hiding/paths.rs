@@ -20,7 +20,7 @@ pub(crate) struct OpenedOracles<'a> {
 
 impl OpenedOracles<'_> {
     /// Returns the openings with the paths of trees that have all nodes above the queries.
-    pub fn in_whole_trees<S: HashSuite>(
+    pub(crate) fn in_whole_trees<S: HashSuite>(
         mut self,
         trees: &[&impl TreePaths],
     ) -> Result<Vec<TreeOpening<M31>>, JobError> {
@@ -44,7 +44,7 @@ impl OpenedOracles<'_> {
 
     /// Like [`Self::in_whole_trees`], for trees without their lowest levels. Only the queried
     /// symbols remain: the others would use up the tails.
-    pub fn in_group_trees<S: HashSuite>(
+    pub(crate) fn in_group_trees<S: HashSuite>(
         mut self,
         trees: &[GroupTree],
     ) -> Result<Vec<TreeOpening<M31>>, JobError> {

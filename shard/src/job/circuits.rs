@@ -23,7 +23,7 @@ pub(super) struct SegmentCircuit {
 }
 
 impl SegmentCircuit {
-    pub fn into_proved(self) -> Circuit {
+    pub(crate) fn into_proved(self) -> Circuit {
         self.short.map_or(self.whole, |short| short.circuit)
     }
 }

@@ -45,13 +45,13 @@ impl<B: Backend> Committed<B> {
     }
 
     /// Frees the codewords, which take most of the memory and can be recomputed from the columns.
-    pub fn drop_codewords(&mut self) {
+    pub(crate) fn drop_codewords(&mut self) {
         self.values.forget_words();
         self.bytes -= std::mem::take(&mut self.codeword_bytes);
     }
 
     /// Frees the columns, which opening does not need.
-    pub fn drop_columns(&mut self) {
+    pub(crate) fn drop_columns(&mut self) {
         self.columns = Vec::new();
         self.bytes -= std::mem::take(&mut self.extra_column_bytes);
     }
@@ -161,7 +161,7 @@ impl<B: Backend> CachedSegment<B> {
 
     /// Drops the codewords, which can be recomputed from the witness.
     #[must_use]
-    pub fn without_codewords(mut self) -> Self {
+    pub(crate) fn without_codewords(mut self) -> Self {
         if let Self::Ready(segment) = &mut self {
             segment.drop_codewords();
         }

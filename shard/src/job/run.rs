@@ -135,7 +135,7 @@ impl<'a> SegmentRun<'a> {
 
     /// Returns the segment's circuit if the backend computes witnesses and the input is valid.
     /// Otherwise the segment is for the CPU, which also explains what is wrong with an input.
-    pub fn circuit_for<B: Backend>(&self, backend: &B) -> Option<Circuit> {
+    pub(crate) fn circuit_for<B: Backend>(&self, backend: &B) -> Option<Circuit> {
         self.runs_on(backend).then(|| self.circuit().ok())?
     }
 
@@ -283,7 +283,7 @@ impl<'a> SegmentRun<'a> {
     }
 
     /// Like [`Self::on_cpu`], but may leave out what `parts` does not ask for.
-    pub fn parts_on_cpu<B: Backend>(
+    pub(crate) fn parts_on_cpu<B: Backend>(
         &self,
         backend: &B,
         missed: Option<NoWitness>,
@@ -299,7 +299,7 @@ impl<'a> SegmentRun<'a> {
 
     /// Like [`Self::on_cpu`], but returns only the hidden state for the next segment, which exists
     /// even if the witness does not.
-    pub fn state_on_cpu<B: Backend>(
+    pub(crate) fn state_on_cpu<B: Backend>(
         &self,
         backend: &B,
         missed: Option<NoWitness>,

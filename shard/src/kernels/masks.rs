@@ -38,7 +38,12 @@ impl Masks {
     /// Turns unmasked leaves at `positions` into masked leaves by adding the tails' contributions
     /// and appending the salts.
     #[must_use]
-    pub fn mask_leaves(&self, leaves: &[M31], code: CodeShape, positions: &[usize]) -> Vec<M31> {
+    pub(crate) fn mask_leaves(
+        &self,
+        leaves: &[M31],
+        code: CodeShape,
+        positions: &[usize],
+    ) -> Vec<M31> {
         let domain = CodeDomain::new(code.log_n());
         let rows = leaves.len() / positions.len().max(1);
         let tails: Vec<Vec<M31>> = (0..rows)

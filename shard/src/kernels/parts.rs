@@ -46,7 +46,7 @@ impl LeafParts {
 
     /// Takes the leaf hashes from all nodes of an oracle's own tree, which start with them.
     #[must_use]
-    pub fn from_tree_nodes(mut nodes: Vec<Digest>) -> Self {
+    pub(crate) fn from_tree_nodes(mut nodes: Vec<Digest>) -> Self {
         nodes.truncate(nodes.len().div_ceil(2));
         nodes.shrink_to_fit();
         Self::from_digests(nodes)
@@ -58,7 +58,7 @@ impl LeafParts {
     ///
     /// # Errors
     /// The error of `encode`.
-    pub fn from_own_tree<E>(
+    pub(crate) fn from_own_tree<E>(
         rows: usize,
         code: CodeShape,
         encode: impl FnOnce(Option<&mut [u8]>) -> Result<Vec<Digest>, E>,

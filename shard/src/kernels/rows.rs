@@ -11,7 +11,7 @@ use obelysk_protocol::field::{M31, P, signed};
 /// bits of a row index select the token, and the next `log_size` bits select the value. It is
 /// broadcast over the token bits and over all higher bits.
 #[must_use]
-pub fn param_column(circuit: &Circuit, id: u32, n: usize) -> Vec<M31> {
+pub(crate) fn param_column(circuit: &Circuit, id: u32, n: usize) -> Vec<M31> {
     let param = &circuit.params[id as usize];
     let mask = (1usize << param.log_size) - 1;
     (0..1usize << n)
@@ -44,7 +44,7 @@ pub fn public_column(circuit: &Circuit, id: u32, n: usize) -> Vec<M31> {
 /// The result is empty for a witness column or a sum, which is an uncommitted column that the
 /// prover computes.
 #[must_use]
-pub fn derived_rows(circuit: &Circuit, source: Source, n: usize) -> Vec<M31> {
+pub(crate) fn derived_rows(circuit: &Circuit, source: Source, n: usize) -> Vec<M31> {
     match source {
         Source::Param(id) => param_column(circuit, id, n),
         Source::Public(id) => public_column(circuit, id, n),

@@ -24,12 +24,12 @@ pub fn compress<U: Unit>(state: &mut [Word; 8], block: &[Word; 16], bytes: u64, 
 
 /// The `prefetch` of a caller whose blocks are in the cache.
 #[inline(always)]
-pub fn no_prefetch(_round: usize) {}
+pub(crate) fn no_prefetch(_round: usize) {}
 
 /// Like [`compress`], for a block whose words are not adjacent in memory. Each of the ten rounds
 /// calls `prefetch` with its number: a CPU has too few requests in flight to fetch a block at once.
 #[inline(always)]
-pub fn compress_words<'a, U: Unit>(
+pub(crate) fn compress_words<'a, U: Unit>(
     state: &mut [Word; 8],
     word: impl Fn(usize) -> &'a Word,
     prefetch: impl Fn(usize),

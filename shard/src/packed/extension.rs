@@ -149,7 +149,7 @@ impl<U: Unit> PackedQM31<U> {
 
     /// Returns `self + v · factor`, with fewer values in flight than the operators would have.
     #[inline(always)]
-    pub fn plus_scaled(&self, v: &Self, factor: &Multiplier<U>) -> Self {
+    pub(crate) fn plus_scaled(&self, v: &Self, factor: &Multiplier<U>) -> Self {
         Self::from_registers(
             #[inline(always)]
             |i| lockstep::sums(factor.apply(v.at(i)), self.at(i)),
@@ -158,7 +158,7 @@ impl<U: Unit> PackedQM31<U> {
 
     /// Sets the pack to `a b`. Operands are read from memory as needed, where `*` would copy them.
     #[inline(always)]
-    pub fn set_product(&mut self, a: &Self, b: &Self) {
+    pub(crate) fn set_product(&mut self, a: &Self, b: &Self) {
         shared!(U => for i in 0..PackedM31::<U>::UNITS {
             self.set(i, multiply(a.at(i), b.at(i)));
         });
@@ -166,7 +166,7 @@ impl<U: Unit> PackedQM31<U> {
 
     /// Sets the pack to `a b + c d`, with one reduction.
     #[inline(always)]
-    pub fn set_sum_of_products(&mut self, [a, b]: [&Self; 2], [c, d]: [&Self; 2]) {
+    pub(crate) fn set_sum_of_products(&mut self, [a, b]: [&Self; 2], [c, d]: [&Self; 2]) {
         shared!(U => for i in 0..PackedM31::<U>::UNITS {
             // Four products are at most `4 p²`, and at most `3 · 2^32 - 9` once shrunk. The high word
             // of both together is at most 2p.
@@ -180,7 +180,7 @@ impl<U: Unit> PackedQM31<U> {
 
     /// Sets the pack to `a + v · factor`.
     #[inline(always)]
-    pub fn set_plus_scaled(&mut self, a: &Self, v: &Self, factor: &Multiplier<U>) {
+    pub(crate) fn set_plus_scaled(&mut self, a: &Self, v: &Self, factor: &Multiplier<U>) {
         shared!(U => for i in 0..PackedM31::<U>::UNITS {
             self.set(i, lockstep::sums(factor.apply(v.at(i)), a.at(i)));
         });
@@ -236,7 +236,7 @@ impl<U: Unit> PackedQM31<U> {
     /// Packs an array of elements.
     #[inline(always)]
     #[must_use]
-    pub fn from_array(v: [QM31; N_LANES]) -> Self {
+    pub(crate) fn from_array(v: [QM31; N_LANES]) -> Self {
         let v = v.map(|v| v.to_m31_array().map(|v| v.0));
         bytemuck::cast::<[[u32; N_LANES]; 4], _>(std::array::from_fn(|k| v.map(|v| v[k])))
     }
@@ -244,7 +244,7 @@ impl<U: Unit> PackedQM31<U> {
     /// Returns the elements in canonical form.
     #[inline(always)]
     #[must_use]
-    pub fn to_array(self) -> [QM31; N_LANES] {
+    pub(crate) fn to_array(self) -> [QM31; N_LANES] {
         let v: [[u32; N_LANES]; 4] = bytemuck::cast(self);
         std::array::from_fn(|i| {
             QM31::from_m31_array([v[0][i], v[1][i], v[2][i], v[3][i]].map(element))
@@ -254,21 +254,21 @@ impl<U: Unit> PackedQM31<U> {
     /// Builds a pack from its four coordinate packs.
     #[inline(always)]
     #[must_use]
-    pub fn from_packed_m31s(v: [PackedM31<U>; 4]) -> Self {
+    pub(crate) fn from_packed_m31s(v: [PackedM31<U>; 4]) -> Self {
         Self(v)
     }
 
     /// Returns the four coordinate packs.
     #[inline(always)]
     #[must_use]
-    pub fn into_packed_m31s(self) -> [PackedM31<U>; 4] {
+    pub(crate) fn into_packed_m31s(self) -> [PackedM31<U>; 4] {
         self.0
     }
 
     /// Splits two packs into their even and odd elements.
     #[inline(always)]
     #[must_use]
-    pub fn deinterleave(self, other: Self) -> (Self, Self) {
+    pub(crate) fn deinterleave(self, other: Self) -> (Self, Self) {
         shared!(U => {
             let ([a, b, c, d], o) = (self.0, other.0);
             let (a, b, c, d) = (a.deinterleave(o[0]), b.deinterleave(o[1]), c.deinterleave(o[2]), d.deinterleave(o[3]));

@@ -21,11 +21,11 @@ const ONE_LAYER_BLOCK_LOG: usize = 15;
 
 /// The doubled twiddles of one row, indexed by layer. Entry j of layer k belongs to block j, which
 /// has `2^(k + 1)` elements.
-pub type Twiddles<'a> = [&'a [u32]];
+pub(crate) type Twiddles<'a> = [&'a [u32]];
 
 /// The output positions to compute, in ascending order. `None` selects all positions.
 #[derive(Clone, Copy)]
-pub struct PositionFilter<'a>(pub Option<&'a [usize]>);
+pub(crate) struct PositionFilter<'a>(pub Option<&'a [usize]>);
 
 impl PositionFilter<'_> {
     /// Keeps only the positions in block `block_index`, where blocks have `2^log` positions.
@@ -44,7 +44,7 @@ impl PositionFilter<'_> {
 ///
 /// # Panics
 /// Panics if the lengths differ or are below `2^MIN_LOG`, or if a layer has no twiddles.
-pub fn transform<U: Unit>(
+pub(crate) fn transform<U: Unit>(
     from: &[PackedM31<U>],
     to: &mut [PackedM31<U>],
     twiddles: &Twiddles<'_>,
@@ -156,7 +156,7 @@ pub fn layer<U: Unit>(
 
 /// Like [`layer`], on the two halves of a block, whose length is a power of two.
 #[inline(always)]
-pub fn layer_in_place<U: Unit>(block: &mut [PackedM31<U>], twiddle: M31) {
+pub(crate) fn layer_in_place<U: Unit>(block: &mut [PackedM31<U>], twiddle: M31) {
     let layer = (block.len() * N_LANES).ilog2() as usize - 1;
     apply_layer(
         as_registers_mut(block).as_chunks_mut().0,

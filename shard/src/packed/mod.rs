@@ -46,7 +46,7 @@ use obelysk_protocol::field::{M31, P};
 use std::ops::{Add, AddAssign, Mul, Neg, Sub};
 
 /// Number of elements in a pack.
-pub const N_LANES: usize = 16;
+pub(crate) const N_LANES: usize = 16;
 
 /// Sixteen base elements.
 #[derive(Clone, Copy, Debug)]
@@ -89,7 +89,7 @@ macro_rules! shared {
 use shared;
 
 /// A pack in the portable form in which kernels store it.
-pub trait StoredPack: Pod {
+pub(crate) trait StoredPack: Pod {
     /// The same pack with register type `U`.
     type On<U: Unit>: Pod;
 }
@@ -104,13 +104,13 @@ impl StoredPack for PackedQM31 {
 
 /// Reinterprets stored packs as packs of register type `U`.
 #[inline(always)]
-pub fn cast_packs<P: StoredPack, U: Unit>(packs: &[P]) -> &[P::On<U>] {
+pub(crate) fn cast_packs<P: StoredPack, U: Unit>(packs: &[P]) -> &[P::On<U>] {
     cast_slice(packs)
 }
 
 /// Like [`cast_packs`], for a mutable slice.
 #[inline(always)]
-pub fn cast_packs_mut<P: StoredPack, U: Unit>(packs: &mut [P]) -> &mut [P::On<U>] {
+pub(crate) fn cast_packs_mut<P: StoredPack, U: Unit>(packs: &mut [P]) -> &mut [P::On<U>] {
     cast_slice_mut(packs)
 }
 
@@ -189,7 +189,7 @@ impl<U: Unit> PackedM31<U> {
     /// Packs an array of elements.
     #[inline(always)]
     #[must_use]
-    pub fn from_array(v: [M31; N_LANES]) -> Self {
+    pub(crate) fn from_array(v: [M31; N_LANES]) -> Self {
         bytemuck::cast(v.map(|v| v.0))
     }
 
@@ -212,7 +212,7 @@ impl<U: Unit> PackedM31<U> {
     /// Returns the elements in canonical form.
     #[inline(always)]
     #[must_use]
-    pub fn to_array(self) -> [M31; N_LANES] {
+    pub(crate) fn to_array(self) -> [M31; N_LANES] {
         bytemuck::cast::<_, [u32; N_LANES]>(self).map(element)
     }
 
@@ -234,7 +234,7 @@ impl<U: Unit> PackedM31<U> {
     /// Splits two packs into their even and odd elements.
     #[inline(always)]
     #[must_use]
-    pub fn deinterleave(self, other: Self) -> (Self, Self) {
+    pub(crate) fn deinterleave(self, other: Self) -> (Self, Self) {
         let [even, odd] = packs!(U, i => {
             let (even, odd) = self.at_concatenated(&other, 2 * i).deinterleave(self.at_concatenated(&other, 2 * i + 1));
             [even, odd]

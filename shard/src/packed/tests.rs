@@ -41,7 +41,7 @@ on_all! { base_arithmetic_matches_scalar extension_arithmetic_matches_scalar dei
 mod each {
     use super::*;
 
-    pub fn base_arithmetic_matches_scalar<U: Unit>() {
+    pub(crate) fn base_arithmetic_matches_scalar<U: Unit>() {
         for from in 0..500 {
             let a = elements(from);
             let b = elements(3 * from + 1);
@@ -64,7 +64,7 @@ mod each {
         }
     }
 
-    pub fn extension_arithmetic_matches_scalar<U: Unit>() {
+    pub(crate) fn extension_arithmetic_matches_scalar<U: Unit>() {
         for from in 0..500 {
             let a = extension_elements(from);
             let b = extension_elements(5 * from + 2);
@@ -89,7 +89,7 @@ mod each {
         }
     }
 
-    pub fn lazy_reductions_match_scalar<U: Unit>() {
+    pub(crate) fn lazy_reductions_match_scalar<U: Unit>() {
         // The largest lanes give the largest sums.
         let lane =
             |i: usize| [P, P - 1, P, 0, element(i).0][(i.wrapping_mul(0x9e37_79b1) >> 20) % 5];
@@ -126,7 +126,7 @@ mod each {
         }
     }
 
-    pub fn transpose_gathers_columns<U: Unit>() {
+    pub(crate) fn transpose_gathers_columns<U: Unit>() {
         for width in [4, 8, 16, 32, 64] {
             let values: Vec<M31> = (0..width * N_LANES).map(M31::from).collect();
             let from: Vec<_> = values.chunks(N_LANES).map(PackedM31::<U>::load).collect();
@@ -141,7 +141,7 @@ mod each {
         }
     }
 
-    pub fn deinterleave_inverts_interleave<U: Unit>() {
+    pub(crate) fn deinterleave_inverts_interleave<U: Unit>() {
         let a = elements(1);
         let b = elements(400);
         let x = PackedM31::<U>::from_array(a);

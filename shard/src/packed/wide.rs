@@ -98,7 +98,7 @@ pub fn combine<U: Unit>(out: &mut [PackedQM31<U>], constant: Option<QM31>, terms
 /// power of two, and the number of rows a multiple of 4.
 /// The bounds are those of [`combine_many`].
 #[inline(always)]
-pub fn add_rows<U: Unit, const N: usize>(
+pub(crate) fn add_rows<U: Unit, const N: usize>(
     rows: &[[PackedM31<U>; N]],
     weights: &[M31],
     scale: M31,
@@ -187,14 +187,14 @@ pub(super) fn shrunk<U: Unit>(v: U) -> U {
 /// The 64-bit sums wrap. The sums of their high words are exact, and the two together determine the
 /// sums of the low words. That holds for up to `2^24` packs.
 #[derive(Clone, Copy)]
-pub struct WideSum<U: Unit> {
+pub(crate) struct WideSum<U: Unit> {
     wrapped: Coordinates<U>,
     high_words: Coordinates<U>,
 }
 
 impl<U: Unit> WideSum<U> {
     #[inline(always)]
-    pub fn zero() -> Self {
+    pub(crate) fn zero() -> Self {
         Self {
             wrapped: [U::splat(0); 4],
             high_words: [U::splat(0); 4],
@@ -209,7 +209,7 @@ impl<U: Unit> WideSum<U> {
 
     /// Adds the products of all lanes of `a` and `b`.
     #[inline(always)]
-    pub fn add_product(&mut self, a: &PackedQM31<U>, b: &PackedQM31<U>) {
+    pub(crate) fn add_product(&mut self, a: &PackedQM31<U>, b: &PackedQM31<U>) {
         shared!(U => for k in 0..PackedM31::<U>::UNITS {
             for half in wide_product(a.at(k), b.at(k)) {
                 for (c, &v) in half.iter().enumerate() {
@@ -222,7 +222,7 @@ impl<U: Unit> WideSum<U> {
     /// Adds the inner product of an extension-field vector and a base-field vector, over the length
     /// of the shorter one.
     #[inline(always)]
-    pub fn add_inner_product(&mut self, a: &[PackedQM31<U>], b: &[PackedM31<U>]) {
+    pub(crate) fn add_inner_product(&mut self, a: &[PackedQM31<U>], b: &[PackedM31<U>]) {
         let len = a.len().min(b.len());
         let (a_pairs, a_rest) = a[..len].as_chunks::<2>();
         let (b_pairs, b_rest) = b[..len].as_chunks::<2>();
@@ -254,7 +254,7 @@ impl<U: Unit> WideSum<U> {
 
     /// Returns the sum.
     #[inline(always)]
-    pub fn total(self) -> QM31 {
+    pub(crate) fn total(self) -> QM31 {
         let mut out = [M31::from_u32_unchecked(0); 4];
         for (c, out) in out.iter_mut().enumerate() {
             let high = lane_sum(self.high_words[c]);

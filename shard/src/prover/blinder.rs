@@ -6,7 +6,7 @@ use obelysk_protocol::field::{QM31, RoundPoly, ZERO};
 
 /// Turns true values into the values that are sent. Pads are consumed in the order in which the
 /// values appear in the serialised proof.
-pub enum Blinder<'a> {
+pub(crate) enum Blinder<'a> {
     /// Values are sent in the clear.
     Clear,
     /// Values are sent under one-time pads: the next of these pads is subtracted from each value.
@@ -16,7 +16,7 @@ pub enum Blinder<'a> {
 impl<'a> Blinder<'a> {
     /// Blinds the next value. If the pads have run out, returns zero: the proof is then rejected,
     /// but leaks nothing.
-    pub fn value(&mut self, value: QM31) -> QM31 {
+    pub(crate) fn value(&mut self, value: QM31) -> QM31 {
         let sent = self.nth(0, value);
         if let Self::Under(pads) = self {
             *pads = pads.get(1..).unwrap_or_default();
@@ -26,7 +26,7 @@ impl<'a> Blinder<'a> {
 
     /// Blinds the value that comes `i` positions ahead, without consuming any pad.
     #[must_use]
-    pub fn nth(&self, i: usize, value: QM31) -> QM31 {
+    pub(crate) fn nth(&self, i: usize, value: QM31) -> QM31 {
         match self {
             Self::Clear => value,
             Self::Under(pads) => pads.get(i).map_or(ZERO, |&pad| value - pad),
@@ -34,18 +34,18 @@ impl<'a> Blinder<'a> {
     }
 
     /// Blinds the next values.
-    pub fn values(&mut self, values: &[QM31]) -> Vec<QM31> {
+    pub(crate) fn values(&mut self, values: &[QM31]) -> Vec<QM31> {
         values.iter().map(|&value| self.value(value)).collect()
     }
 
     /// Blinds the values of a round polynomial.
-    pub fn poly<const D: usize>(&mut self, poly: &RoundPoly<D>) -> RoundPoly<D> {
+    pub(crate) fn poly<const D: usize>(&mut self, poly: &RoundPoly<D>) -> RoundPoly<D> {
         RoundPoly(poly.0.map(|value| self.value(value)))
     }
 
     /// Splits into a blinder for the next `n` values and a blinder for the remaining values.
     #[must_use]
-    pub fn split(self, n: usize) -> (Self, Self) {
+    pub(crate) fn split(self, n: usize) -> (Self, Self) {
         match self {
             Self::Clear => (Self::Clear, Self::Clear),
             Self::Under(pads) => {

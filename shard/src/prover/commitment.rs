@@ -67,7 +67,7 @@ pub struct CommittedValues<B: CommitKernels> {
 }
 
 /// A commitment without its values: only the Merkle tree is retained.
-pub struct CommittedTree<B: CommitKernels> {
+pub(crate) struct CommittedTree<B: CommitKernels> {
     code: CodeShape,
     rows: usize,
     masks: Option<Masks>,
@@ -77,12 +77,12 @@ pub struct CommittedTree<B: CommitKernels> {
 
 impl<B: CommitKernels> CommittedTree<B> {
     /// Returns the memory in use, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.tree.bytes(self.code)
     }
 
     /// Reattaches the committed values.
-    pub fn with_rows(self, values: B::Base) -> CommittedValues<B> {
+    pub(crate) fn with_rows(self, values: B::Base) -> CommittedValues<B> {
         let Self {
             code,
             rows,
@@ -254,7 +254,7 @@ impl<B: CommitKernels> CommittedValues<B> {
     }
 
     /// Drops the rows and codewords and returns the tree.
-    pub fn without_rows(self) -> CommittedTree<B> {
+    pub(crate) fn without_rows(self) -> CommittedTree<B> {
         let Self {
             code,
             rows,
@@ -278,13 +278,13 @@ impl<B: CommitKernels> CommittedValues<B> {
     }
 
     /// Returns whether the codewords are retained.
-    pub fn has_words(&self) -> bool {
+    pub(crate) fn has_words(&self) -> bool {
         self.codewords.is_some()
     }
 
     /// Frees the codewords, which take most of the memory. An opening must then encode all rows
     /// again.
-    pub fn forget_words(&mut self) {
+    pub(crate) fn forget_words(&mut self) {
         self.codewords = None;
     }
 

@@ -61,7 +61,7 @@ pub fn prove<S: HashSuite, K: ProofKernels>(
 
 /// Like [`prove`], but sends values through `blinder`. The pads (one-time masks) of the column
 /// values follow those of all rounds.
-pub fn prove_blinded<S: HashSuite, K: ProofKernels>(
+pub(crate) fn prove_blinded<S: HashSuite, K: ProofKernels>(
     transcript: &mut Transcript<S>,
     blinder: Blinder<'_>,
     backend: &K,

@@ -81,7 +81,7 @@ impl GroupTree {
 
     /// Wraps the tree whose leaves are the nodes of level [`pruned_levels`].
     #[must_use]
-    pub fn from_upper(upper: JointTree) -> Self {
+    pub(crate) fn from_upper(upper: JointTree) -> Self {
         Self { upper }
     }
 

@@ -238,7 +238,7 @@ impl JointTree {
 }
 
 /// The nodes of a joint tree that an opening needs.
-pub trait TreePaths {
+pub(crate) trait TreePaths {
     /// Returns the root.
     fn root(&self) -> Digest;
     /// Returns the multiproof of sorted, distinct positions.
@@ -258,7 +258,7 @@ impl TreePaths for JointTree {
 /// An opening that does not match its tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct TreeMismatch {
+pub(crate) struct TreeMismatch {
     /// The index of the oracle. In a joint tree it is the first oracle, although any of them may be
     /// at fault.
     pub oracle: usize,
@@ -275,7 +275,7 @@ pub struct TreeMismatch {
 ///
 /// # Errors
 /// [`TreeMismatch`] if symbols are missing or do not hash to a root.
-pub fn attach_paths<S: HashSuite>(
+pub(crate) fn attach_paths<S: HashSuite>(
     params: &OpeningParams,
     layout: joint::TreeLayout,
     trees: &[&impl TreePaths],

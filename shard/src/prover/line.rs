@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 ///
 /// # Errors
 /// As [`multiplied`].
-pub fn prove_equations<S: HashSuite>(
+pub(crate) fn prove_equations<S: HashSuite>(
     transcript: &mut Transcript<S>,
     equations: &Equations,
     pads: &[QM31],

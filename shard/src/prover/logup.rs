@@ -32,7 +32,7 @@ pub fn prove<S: HashSuite, K: ProofKernels>(
 }
 
 /// Like [`prove`], but sends values through `blinder`. The returned claim is not blinded.
-pub fn prove_blinded<S: HashSuite, K: ProofKernels>(
+pub(crate) fn prove_blinded<S: HashSuite, K: ProofKernels>(
     transcript: &mut Transcript<S>,
     backend: &K,
     circuit: &Circuit,

@@ -24,7 +24,7 @@ use obelysk_protocol::verifier::opening::{
 /// # Errors
 /// [`OpeningError`] if the claims do not fit the parameters or the oracles. A false claim is not
 /// detected here.
-pub fn prove_masked<S: HashSuite, B: CommitKernels>(
+pub(crate) fn prove_masked<S: HashSuite, B: CommitKernels>(
     backend: &B,
     transcript: &mut Transcript<S>,
     params: &OpeningParams,
@@ -64,7 +64,7 @@ pub(crate) fn open_masked<S: HashSuite, B: CommitKernels>(
 ///
 /// # Errors
 /// [`OpeningError::Params`] unless there is one part per segment, and their number is supported.
-pub fn prove_masked_all<S: HashSuite, B: CommitKernels>(
+pub(crate) fn prove_masked_all<S: HashSuite, B: CommitKernels>(
     backend: &B,
     transcript: &mut Transcript<S>,
     params: &OpeningParams,
@@ -81,7 +81,7 @@ pub fn prove_masked_all<S: HashSuite, B: CommitKernels>(
 
 /// A segment's vectors: all that its opening needs of the oracles until the queries. They are
 /// secret, and must serve only one opening.
-pub struct MaskedPart<B: CommitKernels> {
+pub(crate) struct MaskedPart<B: CommitKernels> {
     /// The vectors that have a kernel: the combined row of each oracle, then the pad row.
     claimed: Vec<B::Ext>,
     /// The random vector, which only masks the combination.
@@ -96,7 +96,7 @@ impl<B: CommitKernels> MaskedPart<B> {
     ///
     /// # Errors
     /// As [`prove_masked`].
-    pub fn batch<S: HashSuite>(
+    pub(crate) fn batch<S: HashSuite>(
         backend: &B,
         transcript: &mut Transcript<S>,
         params: &OpeningParams,
@@ -138,7 +138,7 @@ impl<B: CommitKernels> MaskedPart<B> {
 
     /// Returns the pad row's value at its random point, which is sent with the proof.
     #[must_use]
-    pub const fn sigma(&self) -> QM31 {
+    pub(crate) const fn sigma(&self) -> QM31 {
         self.sigma
     }
 

@@ -105,7 +105,7 @@ impl NormProducts {
     }
 
     /// Writes the round polynomials of these products among those of all.
-    pub fn write_round(&self, evals: &mut [Evals]) {
+    pub(crate) fn write_round(&self, evals: &mut [Evals]) {
         for (&product, matrix) in &self.matrices {
             evals[product] = matrix.round();
         }

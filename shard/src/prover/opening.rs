@@ -13,7 +13,9 @@
 use super::blinder::Blinder;
 use super::commitment::Oracle;
 use crate::kernels::{CodeShape, CommitKernels};
-use obelysk_protocol::field::{QM31, RoundPoly, ZERO, eq_vector, fold, inner};
+#[cfg(test)]
+use obelysk_protocol::field::inner;
+use obelysk_protocol::field::{QM31, RoundPoly, ZERO, eq_vector, fold};
 use obelysk_protocol::transcript::{HashSuite, Transcript};
 use obelysk_protocol::verifier::merkle::proof_nodes;
 use obelysk_protocol::verifier::opening::{
@@ -403,6 +405,7 @@ pub fn open_layers<B: CommitKernels>(
 /// Computes the value of a `Tiles` claim from its weights and partial evaluations, for callers that
 /// do not have it yet.
 #[must_use]
-pub fn tiles_value(weights: &[QM31], partials: &[QM31]) -> QM31 {
+#[cfg(test)]
+pub(crate) fn tiles_value(weights: &[QM31], partials: &[QM31]) -> QM31 {
     inner(weights, partials)
 }

@@ -93,7 +93,7 @@ pub fn prove<'a, S: HashSuite, K: ProofKernels + 'a>(
 ///
 /// # Errors
 /// As [`prove`].
-pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
+pub(crate) fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
     transcript: &mut Transcript<S>,
     backend: &K,
     circuit: &Circuit,

@@ -71,7 +71,7 @@ impl RoutedProduct {
 
     /// Returns a claim of this product as a claim that sums over the tokens alone. Its other
     /// coordinates become coordinates of rho, which is how the kernels expect bound ones.
-    pub fn over_tokens(&self, eval: &Eval) -> Eval {
+    pub(crate) fn over_tokens(&self, eval: &Eval) -> Eval {
         let rename = |&coord: &Coord| match coord {
             Coord::Kappa(k) => k
                 .checked_sub(self.first_token_var)

@@ -60,7 +60,7 @@ pub fn prove<'a, S: HashSuite, K: ProofKernels + 'a>(
 ///
 /// # Errors
 /// As [`prove`].
-pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
+pub(crate) fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
     transcript: &mut Transcript<S>,
     blinder: Blinder<'_>,
     backend: &K,

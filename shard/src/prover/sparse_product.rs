@@ -93,7 +93,7 @@ impl<'a> SparseProduct<'a> {
 
     /// Returns the selection and column vectors for the first round, restricted to the selected
     /// slabs.
-    pub fn initial_vectors<K: ProofKernels>(
+    pub(crate) fn initial_vectors<K: ProofKernels>(
         &self,
         backend: &K,
         columns: &[K::Base],
@@ -128,7 +128,7 @@ impl<'a> SparseProduct<'a> {
     ///
     /// # Errors
     /// As [`ProofKernels::claim_vector`].
-    pub fn remaining_vectors<K: ProofKernels>(
+    pub(crate) fn remaining_vectors<K: ProofKernels>(
         &self,
         backend: &K,
         columns: &[K::Base],

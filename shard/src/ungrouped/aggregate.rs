@@ -34,7 +34,7 @@ pub fn open_all<S: HashSuite, B: CommitKernels, E: From<AggregateError>>(
 ///
 /// # Errors
 /// As [`open_all`].
-pub fn open_all_joint<S: HashSuite, B: CommitKernels, E: From<AggregateError>>(
+pub(crate) fn open_all_joint<S: HashSuite, B: CommitKernels, E: From<AggregateError>>(
     transcript: Transcript<S>,
     params: &OpeningParams,
     layout: TreeLayout,

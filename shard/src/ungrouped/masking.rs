@@ -48,7 +48,7 @@ pub(crate) fn commit<S: HashSuite, B: Backend>(
 
 impl EarlierTrees {
     /// Proves and opens all segments, and verifies the proof.
-    pub fn prove_masked<S: HashSuite, B: Backend>(
+    pub(crate) fn prove_masked<S: HashSuite, B: Backend>(
         &self,
         masking: &Masking<'_, B>,
         prover: &GroupProver<'_, S, B>,

@@ -3,22 +3,19 @@
 //! 1 of format 2, the whole opening runs in that fork.
 
 use crate::job::{
-    Backend, Committed, Fork, JobError, LoadedModel, Reduction, SegmentClaims, TreeSource,
-    WitnessMemo, answer_at, commit_with_tree, opening_error, prove_forked, reduce_in_fork,
-    with_opening_inputs,
+    Backend, Committed, Fork, JobError, LoadedModel, SegmentClaims, TreeSource, WitnessMemo,
+    commit_with_tree, opening_error, prove_forked, with_opening_inputs,
 };
 use crate::kernels::{CodeShape, CommitKernels};
-use crate::prover::commitment::{CommittedValues, RegisteredWords};
-use crate::prover::group_tree::QueryPositions;
+use crate::prover::commitment::CommittedValues;
 use obelysk_model::validate::MAX_RETAINED_CODEWORD_BYTES;
 use obelysk_protocol::circuit::PublicInput;
-use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
 use obelysk_protocol::verifier::aggregate::{
     ForkSeeds, SegmentBoundaries, StatementView, segment_fork,
 };
 use obelysk_protocol::verifier::boundary::input_for_span;
-use obelysk_protocol::verifier::opening::{OpeningProof, TreeOpening};
+use obelysk_protocol::verifier::opening::OpeningProof;
 use obelysk_protocol::verifier::segment::verify as verify_claims;
 use obelysk_protocol::verifier::span::oracle_claims;
 
@@ -80,7 +77,7 @@ pub fn commit<S: HashSuite, B: Backend>(
 ///
 /// # Errors
 /// Same as [`commit`].
-pub fn commit_with_callback<S: HashSuite, B: Backend>(
+pub(crate) fn commit_with_callback<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
     input: &PublicInput,
@@ -133,7 +130,7 @@ pub fn prove<S: HashSuite, B: Backend>(
 ///
 /// # Errors
 /// As for [`prove`].
-pub fn prove_with_seeds<S: HashSuite, B: Backend>(
+pub(crate) fn prove_with_seeds<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
     statement: &impl StatementView,
@@ -185,7 +182,7 @@ pub fn open_claims<S: HashSuite, B: Backend>(
 ///
 /// # Errors
 /// Same as [`open_claims`].
-pub fn open_with_seeds<S: HashSuite, B: Backend>(
+pub(crate) fn open_with_seeds<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
     statement: &impl StatementView,
@@ -226,65 +223,6 @@ pub(super) fn open_in_fork<S: HashSuite, B: Backend>(
             .map_err(opening_error)?;
             Ok((proof, transcript.digest()))
         },
-    )
-}
-
-/// Reduces a segment's claims to one row per oracle (mode 2). Replays the transcript fork as
-/// [`open_claims`] does.
-///
-/// # Errors
-/// Same as [`open_claims`].
-pub fn reduce_claims<S: HashSuite, B: Backend>(
-    backend: &B,
-    model: &LoadedModel<S, B>,
-    statement: &impl StatementView,
-    seed: &Seed,
-    segment: usize,
-    committed: &Committed<B>,
-    claims: &SegmentClaims,
-) -> Result<Reduction<B>, JobError> {
-    let seeds = ForkSeeds::new(*seed);
-    reduce_with_seeds(backend, model, statement, seeds, segment, committed, claims)
-}
-
-/// Like [`reduce_claims`], for a transcript fork that need not start from the seed.
-///
-/// # Errors
-/// Same as [`open_claims`].
-pub fn reduce_with_seeds<S: HashSuite, B: Backend>(
-    backend: &B,
-    model: &LoadedModel<S, B>,
-    statement: &impl StatementView,
-    seeds: ForkSeeds,
-    segment: usize,
-    committed: &Committed<B>,
-    claims: &SegmentClaims,
-) -> Result<Reduction<B>, JobError> {
-    let fork = replay_fork(model, statement, seeds, segment, committed, claims)?;
-    reduce_in_fork(backend, model, committed, &[], fork)
-}
-
-/// Opens a segment's Merkle trees at the queried positions (mode 2), in this order: weights,
-/// function tables (lookup tables that are committed at registration), witness. Oracles in a joint
-/// tree give only their symbols.
-///
-/// # Errors
-/// [`JobError::Register`] when the weights are needed and cannot be read.
-pub fn answer_queries<S: HashSuite, B: Backend>(
-    backend: &B,
-    model: &LoadedModel<S, B>,
-    _segment: usize,
-    committed: &Committed<B>,
-    codewords: Option<&RegisteredWords>,
-    positions: &[usize],
-) -> Result<Vec<TreeOpening<M31>>, JobError> {
-    answer_at(
-        backend,
-        model,
-        committed,
-        codewords,
-        None,
-        &QueryPositions::exact(positions),
     )
 }
 

@@ -50,7 +50,10 @@ fn tree_error(source: RegistrationError) -> RegisterError {
 /// # Errors
 /// [`RegisterError::Oracle`] if the registration is not joint, or the file is missing or belongs to
 /// other weights.
-pub fn open_weight_tree(registered: &Registered, dir: &Path) -> Result<JointTree, RegisterError> {
+pub(crate) fn open_weight_tree(
+    registered: &Registered,
+    dir: &Path,
+) -> Result<JointTree, RegisterError> {
     let root = registered.joint_root();
     let root = root.ok_or(tree_error(RegistrationError::Root))?;
     let log_n = code_shape(&registered.descriptor).log_n();

@@ -65,7 +65,7 @@ impl WitnessParts {
         has_multiplicities: true,
         has_sums: true,
     };
-    pub const UNCOUNTED: Self = Self {
+    pub(crate) const UNCOUNTED: Self = Self {
         has_multiplicities: false,
         has_sums: true,
     };

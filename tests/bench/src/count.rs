@@ -11,11 +11,12 @@ use obelysk_cuda::{CudaBackend, attempt};
 use obelysk_model::random_model::Shape;
 use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_model::{StoredModel, WeightSource as _};
-use obelysk_node::{NodeSuite, local_prover};
 use obelysk_protocol::circuit::encode::encode;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::verifier::aggregate::check_input;
+use obelysk_runtime::NodeSuite;
 use obelysk_runtime::models::home::HomeFolder;
+use obelysk_runtime::proving::local_prover;
 use obelysk_shard::group::weight_cache_bytes;
 use obelysk_shard::job::{JobError, LoadedModel};
 use obelysk_test_gpu::counts::{

@@ -20,7 +20,7 @@ use libmimalloc_sys::{
     mi_option_arena_purge_immediate_size, mi_option_purge_delay, mi_option_remap_threshold,
     mi_option_set,
 };
-use obelysk_node::transport::Transport;
+use obelysk_net::transport::Transport;
 use obelysk_runtime::models::home::HomeFolder;
 use output::Out;
 use std::path::PathBuf;

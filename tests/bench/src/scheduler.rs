@@ -5,7 +5,7 @@ use crate::output::Out;
 use anyhow::{Result, anyhow};
 use clap::Args;
 use obelysk_coordinator::core::{Effect, Input, JobId, NodeId, Policy, State};
-use obelysk_node::engine::Verdict;
+use obelysk_net::engine::Verdict;
 use obelysk_protocol::wire::BlobRef;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -4,14 +4,14 @@
 use obelysk_coordinator::ProofChecker;
 use obelysk_model::IntegerModel;
 use obelysk_model::toy::{self, DecoderToy};
-use obelysk_node::engine::{Checker as _, GroupWork, Verdict};
-use obelysk_node::group_job::GroupJobSpec;
-use obelysk_node::job_bytes::{Challenge, CommitBlob, JobSpec};
-use obelysk_node::{NodeBackend, NodeSuite};
+use obelysk_net::engine::{Checker as _, GroupWork, Verdict};
 use obelysk_protocol::circuit::{Sequence, segment_count};
 use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::proof::MODE_FORKED;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_runtime::proving::group_job::GroupJobSpec;
+use obelysk_runtime::proving::job_bytes::{Challenge, CommitBlob, JobSpec};
+use obelysk_runtime::{NodeBackend, NodeSuite};
 use obelysk_shard::registration::{register, register_groups};
 use std::sync::LazyLock;
 

@@ -2,10 +2,10 @@
 //! and certificate requests from untrusted peers, and possibly corrupt state files.
 
 use obelysk_coordinator::identity::{Authority, Registry};
-use obelysk_node::CoordinatorAddress;
-use obelysk_node::identity::{Credential, Token};
-use obelysk_node::transport::rustls::pki_types::CertificateDer;
-use obelysk_node::transport::{Fingerprint, public_key};
+use obelysk_net::CoordinatorAddress;
+use obelysk_net::identity::{Credential, Token};
+use obelysk_net::transport::rustls::pki_types::CertificateDer;
+use obelysk_net::transport::{Fingerprint, public_key};
 use std::sync::LazyLock;
 use std::time::Duration;
 

@@ -1,7 +1,6 @@
 //! Fuzzes registrations and complete proofs, which a verifier reads from untrusted sources.
 
 use super::jobs::{DECODER, ENCODER, JobFixture};
-use obelysk_node::{NodeBackend, NodeSuite};
 use obelysk_protocol::circuit::Segments;
 use obelysk_protocol::circuit::descriptor::{Descriptor, EmbedSpec, Encoder, NormSpec, OutputSpec};
 use obelysk_protocol::circuit::encode::{decode, encode};
@@ -15,6 +14,7 @@ use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::soundness::is_sufficient;
+use obelysk_runtime::{NodeBackend, NodeSuite};
 use obelysk_shard::job::LoadedModel;
 use obelysk_shard::local::prove_with_mode;
 use obelysk_shard::registration::register;

@@ -21,7 +21,7 @@ pub(super) const VERSION: u8 = 1;
 pub const MAX_SEGMENTS: u32 = 1 << 12;
 /// Maximum number of nodes listed as contributors to one proof, which is the number of nodes served
 /// at once.
-pub const MAX_USAGE_NODES: usize = 2048;
+pub(crate) const MAX_USAGE_NODES: usize = 2048;
 
 /// An accepted result.
 #[derive(Debug, Clone, PartialEq, Eq)]

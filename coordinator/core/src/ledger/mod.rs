@@ -29,7 +29,8 @@ use crate::limits::MAX_JOBS;
 use crate::ticket_table::TicketChallenges;
 use crate::types::{JobId, Work};
 use bytes::{Reader, Writer};
-pub use entry::{AcceptedResult, Entry, MAX_SEGMENTS, MAX_USAGE_NODES, ProofUsage, SecretBytes};
+pub(crate) use entry::MAX_USAGE_NODES;
+pub use entry::{AcceptedResult, Entry, MAX_SEGMENTS, ProofUsage, SecretBytes};
 pub use records::{MAX_RECORDS, RecordChanges, encode_records};
 pub use roster::{MAX_KNOWN, Roster};
 
@@ -38,13 +39,13 @@ pub use roster::{MAX_KNOWN, Roster};
 pub const MAX_ENDED: usize = 1024;
 /// Maximum number of quarantined nodes remembered. Beyond it, the earliest quarantined node is
 /// dropped.
-pub const MAX_QUARANTINED: usize = 4096;
+pub(crate) const MAX_QUARANTINED: usize = 4096;
 /// Maximum number of machines whose speed is stored, equal to [`MAX_QUARANTINED`]. Beyond it, the
 /// least recently recorded machine is dropped.
-pub const MAX_MACHINES: usize = 4096;
+pub(crate) const MAX_MACHINES: usize = 4096;
 /// Maximum number of models whose cost estimates are stored. A fleet works on few models at a time,
 /// and one model's estimates can take half a megabyte.
-pub const MAX_LEARNED: usize = 16;
+pub(crate) const MAX_LEARNED: usize = 16;
 /// Magic bytes of a snapshot.
 const SNAPSHOT_MAGIC: [u8; 8] = *b"OBLKFCT1";
 

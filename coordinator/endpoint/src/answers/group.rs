@@ -11,7 +11,7 @@ use tokio::sync::mpsc::Sender;
 use tokio::task::JoinHandle;
 
 /// An answer that is no longer being generated, and not logged yet.
-pub struct EndedAnswer {
+pub(crate) struct EndedAnswer {
     pub index: usize,
     pub record: Record,
     /// Its last chunk: [`Chunk::End`] or [`Chunk::Failed`].
@@ -26,7 +26,7 @@ impl EndedAnswer {
 }
 
 /// The answers to one request.
-pub struct AnswerGroup {
+pub(crate) struct AnswerGroup {
     pub recorder: AnswerRecorder,
     pub ids: Vec<ProofId>,
     pub choices_per_prompt: usize,
@@ -37,7 +37,7 @@ pub struct AnswerGroup {
 }
 
 impl AnswerGroup {
-    pub async fn conclude(self, generations: Vec<JoinHandle<EndedAnswer>>) {
+    pub(crate) async fn conclude(self, generations: Vec<JoinHandle<EndedAnswer>>) {
         let mut answers = Vec::new();
         let mut failure = None;
         for (index, generation) in generations.into_iter().enumerate() {

@@ -189,7 +189,7 @@ impl Assessment {
 
     /// Whether some tokens are not the model's own choices.
     #[must_use]
-    pub fn relies_on_tolerance(&self) -> bool {
+    pub(crate) fn relies_on_tolerance(&self) -> bool {
         self.gaps.is_some_and(|gaps| !gaps.is_exact())
     }
 

@@ -194,7 +194,8 @@ impl fmt::Display for Gap {
 ///
 /// # Errors
 /// [`LogError`] if the log cannot be read, is inconsistent, or has fewer than `size` answers.
-pub fn sample_log(
+#[cfg(test)]
+pub(crate) fn sample_log(
     folder: &Path,
     size: Option<u64>,
     randomness: &[u8],
@@ -207,7 +208,8 @@ pub fn sample_log(
 ///
 /// # Errors
 /// As [`sample_log`], or the log is encrypted with another key.
-pub fn sample_log_with_key(
+#[cfg(test)]
+pub(crate) fn sample_log_with_key(
     folder: &Path,
     key: Option<&DataKey>,
     size: Option<u64>,
@@ -381,7 +383,7 @@ pub fn check(
 ///
 /// # Errors
 /// As [`check`].
-pub fn check_within(
+pub(crate) fn check_within(
     report: &Report,
     files: &dyn Fn(&str) -> Result<Vec<u8>, String>,
     models: &[&Registered],
@@ -397,7 +399,7 @@ pub fn check_within(
 ///
 /// # Soundness
 /// The caller must also give the receipts to [`KnownHistory`] and [`Criteria`].
-pub fn check_with_receipts(
+pub(crate) fn check_with_receipts(
     report: &Report,
     files: &dyn Fn(&str) -> Result<Vec<u8>, String>,
     models: &[&Registered],

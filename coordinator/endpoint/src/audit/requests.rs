@@ -426,7 +426,7 @@ impl<'a> Matcher<'a> {
 
     /// Returns the seed status of the next entry. Returns `None` for a greedy answer, unless a
     /// sampling request names it.
-    pub fn match_entry(&mut self, entry: &CheckedEntry<'_>) -> Option<SeedStatus> {
+    pub(crate) fn match_entry(&mut self, entry: &CheckedEntry<'_>) -> Option<SeedStatus> {
         let clients = self.clients;
         let unconfirmed = if entry.derivation.is_some() {
             SeedStatus::Derived
@@ -518,7 +518,7 @@ impl<'a> Matcher<'a> {
     }
 
     /// Counts the entries that were confirmed by a request with `model` set to `obk:ID`.
-    pub fn confirmed_with_model_id(&self) -> usize {
+    pub(crate) fn confirmed_with_model_id(&self) -> usize {
         self.confirming_requests()
             .filter(|recorded| recorded.request.model.starts_with(MODEL_ID_PREFIX))
             .count()

@@ -51,7 +51,7 @@ pub fn erased(folder: &Path) -> std::result::Result<BTreeSet<u64>, LogError> {
 }
 
 /// Formats the erasure record of answer `n`, with the current time.
-pub fn erased_line(n: u64) -> String {
+pub(crate) fn erased_line(n: u64) -> String {
     serde_json::json!(ErasureRecord {
         v: VERSION,
         n,
@@ -62,7 +62,7 @@ pub fn erased_line(n: u64) -> String {
 }
 
 /// Durably marks these answers for erasure.
-pub fn mark_for_erasure(
+pub(crate) fn mark_for_erasure(
     folder: &Path,
     numbers: &BTreeSet<u64>,
 ) -> std::result::Result<(), LogError> {

@@ -50,7 +50,8 @@ pub type VerifiedExcerpt = (Excerpt, Vec<(Line, Digest)>);
 ///
 /// # Errors
 /// The log is invalid or too short, or the archive cannot be written.
-pub fn export_range(
+#[cfg(test)]
+pub(crate) fn export_range(
     folder: &Path,
     answers: RangeInclusive<u64>,
     out: impl Write,

@@ -19,10 +19,10 @@ use serde_json::Value;
 pub const VERSION: u8 = 1;
 /// Version of an answer whose sampling seed was derived (see [`crate::seed`]): its body also has a
 /// [`BodyExtension`].
-pub const VERSION_DERIVED_SEED: u8 = 2;
+pub(crate) const VERSION_DERIVED_SEED: u8 = 2;
 /// Version of an answer whose body has a [`super::AnswerDecoding`], and also a [`BodyExtension`] if its
 /// seed was derived.
-pub const VERSION_DECODING: u8 = 3;
+pub(crate) const VERSION_DECODING: u8 = 3;
 
 /// An answer that is about to be logged.
 #[derive(Clone, Debug)]
@@ -165,7 +165,7 @@ pub struct Body {
 
 /// The JSON keys that a body of [`VERSION_DERIVED_SEED`] has in addition to those of [`Body`].
 #[derive(Serialize, Deserialize)]
-pub struct BodyExtension {
+pub(crate) struct BodyExtension {
     /// The derivation of the answer's seed.
     pub seed_derivation: Derivation,
 }
@@ -182,7 +182,7 @@ pub fn leaf(line: &str) -> Digest {
 
 /// Hashes a body, without its newline, for [`Line::body`].
 #[must_use]
-pub fn body_hash(line: &str) -> String {
+pub(crate) fn body_hash(line: &str) -> String {
     hex::encode(digest(&SHA256, line.as_bytes()).as_ref())
 }
 

@@ -31,13 +31,16 @@ pub use decoding::given_completion;
 pub(crate) use encryption::require_key;
 pub use encryption::{DataKey, create_encrypted, wrapped_key};
 use erased::erased_line;
-pub use erased::{erased, mark_for_erasure, overwrite};
+pub(crate) use erased::mark_for_erasure;
+pub use erased::{erased, overwrite};
 pub(crate) use files::{Appender, LogFiles};
-pub use line::{Answer, Body, Kind, Line, body_hash, leaf};
+pub(crate) use line::body_hash;
+pub use line::{Answer, Body, Kind, Line, leaf};
 pub(crate) use line::{BodyExtension, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED};
 pub use obelysk_response::reply::AnswerDecoding;
+pub(crate) use reader::complete_lines;
 pub(crate) use reader::{WholeBody, for_each_stored, line_of, texts_with_key, whole_bodies};
-pub use reader::{bodies, complete_lines, texts};
+pub use reader::{bodies, texts};
 pub use signed::{Inclusion, key, read as checkpoint, read_verified as signed};
 pub(crate) use signed::{SIGNING_KEY_FILE, load_or_create_signer};
 pub use writer::Entry;
@@ -182,7 +185,7 @@ impl Log {
     ///
     /// # Errors
     /// As [`Self::open`], or the log is encrypted with another key.
-    pub fn open_with_key(
+    pub(crate) fn open_with_key(
         folder: &Path,
         key: Option<&DataKey>,
     ) -> Result<(Self, Vec<(Line, Digest)>), LogError> {
@@ -239,13 +242,13 @@ impl Log {
 
     /// Whether the latest write succeeded.
     #[must_use]
-    pub fn is_healthy(&self) -> bool {
+    pub(crate) fn is_healthy(&self) -> bool {
         self.last_failure.load(Ordering::Relaxed) == 0
     }
 
     /// Whether an append is worth trying, because no write has failed recently.
     #[must_use]
-    pub fn can_try_append(&self) -> bool {
+    pub(crate) fn can_try_append(&self) -> bool {
         unix_now().saturating_sub(self.last_failure.load(Ordering::Relaxed)) > RETRY_INTERVAL_S
     }
 
@@ -261,7 +264,7 @@ impl Log {
     ///
     /// # Errors
     /// As [`Self::append`].
-    pub async fn append_with(
+    pub(crate) async fn append_with(
         &self,
         answer: Answer,
         derivation: Option<Derivation>,

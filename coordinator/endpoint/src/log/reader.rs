@@ -28,7 +28,7 @@ pub struct Chain {
 type Lines = Vec<(String, u64)>;
 
 /// Reads all newline-terminated lines of a file. A missing file gives an empty list.
-pub fn complete_lines(path: &Path) -> Result<Lines, LogError> {
+pub(crate) fn complete_lines(path: &Path) -> Result<Lines, LogError> {
     let file_error = |source| LogError::File {
         path: path.to_owned(),
         source,
@@ -129,7 +129,7 @@ fn find_line(file: impl Read + Seek, number: u64) -> std::io::Result<Option<Stri
 
 /// Returns the length in bytes of the committed bodies in the newest body file, for a log of
 /// `line_count` lines.
-pub fn bodies_length(folder: &Path, line_count: u64) -> Result<u64, LogError> {
+pub(crate) fn bodies_length(folder: &Path, line_count: u64) -> Result<u64, LogError> {
     let bodies_in_file = usize::try_from(line_count % BODIES_PER_FILE).unwrap_or(usize::MAX);
     let lines = complete_lines(&body_file(folder, line_count))?;
     match bodies_in_file.checked_sub(1) {
@@ -156,7 +156,7 @@ fn decrypt_body<'t>(key: Option<&DataKey>, number: u64, stored: &'t str) -> Cow<
 ///
 /// # Errors
 /// A body is missing or changed.
-pub fn for_each_body<'l>(
+pub(crate) fn for_each_body<'l>(
     folder: &Path,
     key: Option<&DataKey>,
     lines: impl Iterator<Item = &'l Line>,
@@ -195,7 +195,7 @@ pub fn bodies<'l>(
 }
 
 /// As [`bodies`], with the key if the log is encrypted.
-pub fn bodies_with_key<'l>(
+pub(crate) fn bodies_with_key<'l>(
     folder: &Path,
     key: Option<&DataKey>,
     lines: impl Iterator<Item = &'l Line>,
@@ -222,7 +222,7 @@ impl WholeBody {
     }
 
     /// Reads a body as its file has it. Returns `None` if it is erased or changed.
-    pub fn of_stored(key: Option<&DataKey>, line: &Line, stored: &str) -> Option<Self> {
+    pub(crate) fn of_stored(key: Option<&DataKey>, line: &Line, stored: &str) -> Option<Self> {
         let text = Some(decrypt_body(key, line.n, stored)).filter(|it| body_hash(it) == line.body);
         Self::parse(line, &text?).ok()
     }
@@ -232,7 +232,7 @@ impl WholeBody {
 ///
 /// # Errors
 /// A body is missing, or `visit` fails.
-pub fn for_each_stored<E: From<LogError>>(
+pub(crate) fn for_each_stored<E: From<LogError>>(
     folder: &Path,
     mut visit: impl FnMut(StoredEntry) -> Result<(), E>,
 ) -> Result<(), E> {
@@ -248,7 +248,7 @@ pub fn for_each_stored<E: From<LogError>>(
 }
 
 /// As [`bodies_with_key`], with the decoding and the requester of each answer.
-pub fn whole_bodies<'l>(
+pub(crate) fn whole_bodies<'l>(
     folder: &Path,
     key: Option<&DataKey>,
     lines: impl Iterator<Item = &'l Line>,
@@ -275,7 +275,7 @@ pub fn texts(
 }
 
 /// As [`texts`], with the key if the log is encrypted.
-pub fn texts_with_key(
+pub(crate) fn texts_with_key(
     folder: &Path,
     key: Option<&DataKey>,
     numbers: BTreeSet<u64>,

@@ -14,7 +14,7 @@ const FORMAT: u8 = 1;
 
 /// The value of a body's key `requester`.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct StoredRequester {
+pub(crate) struct StoredRequester {
     v: u8,
     /// A hash, because auditors see bodies, and a `cache_salt` is a secret.
     #[serde(with = "in_hex")]
@@ -29,7 +29,7 @@ struct BodyWithRequester {
 
 impl StoredRequester {
     /// Returns `None` if the answer's key and user say it all.
-    pub fn new(answer: &Answer, requester: &Requester) -> Option<Self> {
+    pub(crate) fn new(answer: &Answer, requester: &Requester) -> Option<Self> {
         (*requester != Requester::of_user(&answer.key, &answer.user)).then(|| Self {
             v: FORMAT,
             scope: requester.scope.user(),
@@ -39,7 +39,7 @@ impl StoredRequester {
 }
 
 /// Reads the requester of a log entry. `text` is the JSON of its body.
-pub fn requester_of(line: &Line, body: &Body, text: &str) -> serde_json::Result<Requester> {
+pub(crate) fn requester_of(line: &Line, body: &Body, text: &str) -> serde_json::Result<Requester> {
     match serde_json::from_str::<BodyWithRequester>(text)?.requester {
         None => Ok(Requester::of_user(&line.key, &body.user)),
         Some(stored) if stored.v == FORMAT => Ok(Requester {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 /// File that holds the latest checkpoint.
 const CHECKPOINT_FILE: &str = "checkpoint";
-pub const SIGNING_KEY_FILE: &str = "signing.key";
+pub(crate) const SIGNING_KEY_FILE: &str = "signing.key";
 const PUBLIC_KEY_FILE: &str = "key.pub";
 /// Size limit, far above any of these files.
 const MAX_BYTES: u64 = 64 << 10;
@@ -67,7 +67,7 @@ impl History {
     }
 
     /// Returns the root of the log that ends with this answer.
-    pub fn root_after(&self, number: u64) -> Option<Digest> {
+    pub(crate) fn root_after(&self, number: u64) -> Option<Digest> {
         self.lock().0.root_after(number.try_into().ok()?)
     }
 
@@ -83,7 +83,7 @@ impl History {
 }
 
 /// Tracks the log's growth and signs checkpoints.
-pub struct Checkpointer {
+pub(crate) struct Checkpointer {
     folder: PathBuf,
     /// Shared with the issuers of receipts.
     pub signer: Arc<Signer>,
@@ -98,7 +98,7 @@ impl Checkpointer {
     ///
     /// # Errors
     /// The key is different, or the log does not extend its last checkpoint.
-    pub fn open(
+    pub(crate) fn open(
         folder: &Path,
         signer: Signer,
         leaves: impl Iterator<Item = Digest>,
@@ -135,13 +135,13 @@ impl Checkpointer {
     }
 
     /// Adds the leaf of a newly logged answer.
-    pub fn push(&mut self, leaf: Digest) {
+    pub(crate) fn push(&mut self, leaf: Digest) {
         self.history.lock().0.push(leaf);
         self.unsigned_since.get_or_insert_with(Instant::now);
     }
 
     /// Signs a checkpoint if enough answers wait for one, or one has waited long enough.
-    pub fn sign_if_due(&mut self) {
+    pub(crate) fn sign_if_due(&mut self) {
         if self.history.state().unsigned_count >= ANSWERS_PER_CHECKPOINT
             || self.time_to_next_checkpoint() == Some(Duration::ZERO)
         {
@@ -150,13 +150,13 @@ impl Checkpointer {
     }
 
     /// Returns the time until the next checkpoint, or `None` if there is nothing to sign.
-    pub fn time_to_next_checkpoint(&self) -> Option<Duration> {
+    pub(crate) fn time_to_next_checkpoint(&self) -> Option<Duration> {
         self.unsigned_since
             .map(|since| CHECKPOINT_DELAY.saturating_sub(since.elapsed()))
     }
 
     /// Signs a checkpoint if there are unsigned answers.
-    pub fn sign(&mut self) {
+    pub(crate) fn sign(&mut self) {
         let TreeState {
             size,
             root,
@@ -177,7 +177,7 @@ impl Checkpointer {
 }
 
 /// Loads the log's signing key with its PKCS#8 encoding, or generates it on first use.
-pub fn load_or_create_signer(folder: &Path) -> Result<(Signer, Vec<u8>), LogError> {
+pub(crate) fn load_or_create_signer(folder: &Path) -> Result<(Signer, Vec<u8>), LogError> {
     let path = folder.join(SIGNING_KEY_FILE);
     let damaged = || LogError::Format(path.clone());
     match read_private(&path, MAX_BYTES)? {

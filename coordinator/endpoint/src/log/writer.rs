@@ -102,7 +102,7 @@ pub struct StoredEntry {
 }
 
 impl StoredEntry {
-    pub fn is_erased(&self) -> bool {
+    pub(crate) fn is_erased(&self) -> bool {
         self.body.trim().is_empty()
     }
 }
@@ -161,7 +161,7 @@ impl Writer {
     }
 
     /// Checks with a temporary write whether the disk has free space.
-    pub fn has_disk_space(&mut self) -> bool {
+    pub(crate) fn has_disk_space(&mut self) -> bool {
         let probe = self
             .lines
             .write_at(self.lines.length, &" ".repeat(PROBE_BYTES))
@@ -172,7 +172,7 @@ impl Writer {
 
     /// Returns the number of answers that still fit in the current body file, which bounds one
     /// append.
-    pub fn remaining_in_file(&self) -> usize {
+    pub(crate) fn remaining_in_file(&self) -> usize {
         (BODIES_PER_FILE - self.next_number % BODIES_PER_FILE) as usize
     }
 

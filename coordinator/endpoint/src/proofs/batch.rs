@@ -111,7 +111,7 @@ impl QueuedAnswer {
     }
 
     /// Returns this answer with one more failed attempt.
-    pub fn after_failure(self) -> Self {
+    pub(crate) fn after_failure(self) -> Self {
         Self {
             failed_attempts: self.failed_attempts + 1,
             ..self
@@ -283,7 +283,7 @@ fn select(queue: &[QueuedAnswer], index: usize, batching: &Batching) -> Selectio
 /// # Errors
 /// No batch is ready. The error is the time to wait for more answers, or `None` if the queue is
 /// empty.
-pub fn take_batch(
+pub(crate) fn take_batch(
     queue: &mut Vec<QueuedAnswer>,
     batching: &Batching,
 ) -> Result<Batch, Option<Duration>> {

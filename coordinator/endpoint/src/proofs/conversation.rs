@@ -40,11 +40,11 @@ pub struct Turn {
 
 /// The length and hash of each user's last turn.
 #[derive(Default)]
-pub struct LastTurns(BTreeMap<Digest, (usize, Digest)>);
+pub(crate) struct LastTurns(BTreeMap<Digest, (usize, Digest)>);
 
 impl LastTurns {
     /// Remembers a turn, and returns whether it extends its user's previous one.
-    pub fn note(&mut self, answer: &QueuedAnswer) -> bool {
+    pub(crate) fn note(&mut self, answer: &QueuedAnswer) -> bool {
         let hash = |ids: &[u32]| {
             let bytes: Vec<u8> = ids.iter().flat_map(|id| id.to_le_bytes()).collect();
             *blake3::hash(&bytes).as_bytes()
@@ -67,7 +67,7 @@ fn turn_decoding(answer: &QueuedAnswer) -> Option<TurnDecoding> {
 /// Whether a conversation's proof can cover this answer. It has no masks, no log-probabilities, and
 /// nothing that needs token lists of format 4. It also names its user, because the proof shows each
 /// turn the later ones, and a stranger may have sent the same first message.
-pub fn can_be_turn(answer: &QueuedAnswer) -> bool {
+pub(crate) fn can_be_turn(answer: &QueuedAnswer) -> bool {
     let decoding = &answer.decoding;
     answer.has_completion()
         && !answer.owner.is_anonymous()

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 ///
 /// # Errors
 /// A file cannot be read or written.
-pub fn forget_texts(
+pub(crate) fn forget_texts(
     folder: &Path,
     numbers: &BTreeSet<u64>,
     to_be_proved: &BTreeSet<u64>,

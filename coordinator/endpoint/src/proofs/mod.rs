@@ -30,7 +30,7 @@ pub use backlog::{Backlog, ProofQueue, ProofShape};
 pub use batch::{Batch, Batching};
 pub use compressed::{Compression, compressions};
 pub use continued::{ContinueError, ContinuedProof};
-pub use forget::forget_texts;
+pub(crate) use forget::forget_texts;
 pub(crate) use forget::{delete_local_files, plan_erasure};
 pub(crate) use outcome::{Outcome, OutcomeLog};
 pub(crate) use record::Variant;
@@ -354,7 +354,8 @@ impl Proofs {
 
     /// Records that an answer was logged, and queues it if it is to be proved. `user` determines
     /// the answers that it may be batched with.
-    pub fn mark_logged(
+    #[cfg(test)]
+    pub(crate) fn mark_logged(
         &self,
         id: ProofId,
         entry: Entry,

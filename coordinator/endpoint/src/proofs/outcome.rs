@@ -133,7 +133,7 @@ impl Outcome {
 }
 
 /// A file of outcomes, open for appending.
-pub struct OutcomeLog {
+pub(crate) struct OutcomeLog {
     path: PathBuf,
     file: File,
     /// Length in bytes of the complete lines.
@@ -146,7 +146,7 @@ impl OutcomeLog {
     }
 
     /// Returns the outcomes in a file's complete lines, and the length of those. It changes nothing.
-    pub fn read(folder: &Path, variant: Variant) -> Result<(Vec<Outcome>, u64), LogError> {
+    pub(crate) fn read(folder: &Path, variant: Variant) -> Result<(Vec<Outcome>, u64), LogError> {
         let path = Self::path(folder, variant);
         let lines = complete_lines(&path)?;
         let length = lines.last().map_or(0, |(_, end)| *end);
@@ -169,7 +169,7 @@ impl OutcomeLog {
     }
 
     /// Opens or creates the file and returns its outcomes. An incomplete last line is truncated.
-    pub fn open(folder: &Path, variant: Variant) -> Result<(Self, Vec<Outcome>), LogError> {
+    pub(crate) fn open(folder: &Path, variant: Variant) -> Result<(Self, Vec<Outcome>), LogError> {
         let path = Self::path(folder, variant);
         let (recorded, length) = Self::read(folder, variant)?;
         let open = || {
@@ -190,12 +190,12 @@ impl OutcomeLog {
     }
 
     /// Appends an outcome and syncs it to disk.
-    pub fn append(&mut self, outcome: &Outcome) -> std::io::Result<()> {
+    pub(crate) fn append(&mut self, outcome: &Outcome) -> std::io::Result<()> {
         self.append_all(&[outcome])
     }
 
     /// Appends all of the outcomes or none, with one sync.
-    pub fn append_all(&mut self, outcomes: &[&Outcome]) -> std::io::Result<()> {
+    pub(crate) fn append_all(&mut self, outcomes: &[&Outcome]) -> std::io::Result<()> {
         let mut text = String::new();
         for outcome in outcomes {
             text += &serde_json::to_string(outcome)?;

@@ -65,7 +65,7 @@ pub(super) fn may_be_parent(scope: &Scope, decoding: &AnswerDecoding) -> bool {
 
 /// The proofs that can be continued.
 #[derive(Default)]
-pub struct Parents {
+pub(crate) struct Parents {
     /// The least recently used comes first.
     candidates: VecDeque<Candidate>,
     /// The model and the current tokens of each public prompt, by its number.
@@ -82,12 +82,12 @@ impl Parents {
         candidate.scope.is_public() && self.public.values().any(is_its_prompt)
     }
 
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.candidates.clear();
     }
 
     /// Adds a proof, or marks it as the most recently used.
-    pub fn remember(&mut self, candidate: Candidate) {
+    pub(crate) fn remember(&mut self, candidate: Candidate) {
         self.candidates.retain(|it| it.parent != candidate.parent);
         self.candidates.push_back(candidate);
         if self.candidates.len() > MAX_CANDIDATES {

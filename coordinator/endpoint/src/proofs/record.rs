@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 /// The reason why an erased answer has no proof.
-pub const ERASED: &str = "its text was erased";
+pub(crate) const ERASED: &str = "its text was erased";
 
 /// One of an answer's proofs. Each variant has its own files, so that a program that reads
 /// those of a release finds only proofs that this release accepts.
@@ -202,7 +202,7 @@ impl Record {
     }
 
     /// Whether one of its proofs is queued or in progress.
-    pub fn is_in_queue(&self) -> bool {
+    pub(crate) fn is_in_queue(&self) -> bool {
         let mut states = Variant::ALL.into_iter().filter_map(|it| self.stored(it));
         states.any(|state| matches!(state, State::Queued | State::Proving))
     }
@@ -221,7 +221,7 @@ impl Record {
         }
     }
 
-    pub const fn has_failed_to_continue(&self) -> bool {
+    pub(crate) const fn has_failed_to_continue(&self) -> bool {
         matches!(self.continued, Some(State::Failed(_)))
     }
 
@@ -257,13 +257,13 @@ impl Record {
         }
     }
 
-    pub fn defer_released(&mut self) {
+    pub(crate) fn defer_released(&mut self) {
         self.released = State::Deferred;
         self.is_late = true;
     }
 
     /// Puts off the other proofs of an answer that gets a continued one.
-    pub fn defer_to_continued(&mut self) {
+    pub(crate) fn defer_to_continued(&mut self) {
         if self.released.is_missing() {
             self.defer_released();
             self.is_unread |= self.preferred.is_none();
@@ -272,7 +272,7 @@ impl Record {
     }
 
     /// Returns its continued proof's place in the chain, if that proof is stored.
-    pub fn lineage(&self) -> Option<&Lineage> {
+    pub(crate) fn lineage(&self) -> Option<&Lineage> {
         self.continued.as_ref()?.proof()?.lineage.as_deref()
     }
 

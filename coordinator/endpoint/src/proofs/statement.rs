@@ -33,7 +33,7 @@ pub fn is_generated(model: &Model, batch: &Batch) -> Result<bool, ProveError> {
 }
 
 /// Computes the masks, gaps or log-probabilities that the proof states.
-pub fn measure_batch(model: &Model, batch: &mut Batch) -> Result<(), ProveError> {
+pub(crate) fn measure_batch(model: &Model, batch: &mut Batch) -> Result<(), ProveError> {
     if let Some(constraint) = &batch.decoding.constraint {
         batch.measured = scoring::for_constrained_proof(model, constraint, batch.completions())?;
         let max_values = match constraint.has_long_masks() {
@@ -73,7 +73,7 @@ pub fn measure_batch(model: &Model, batch: &mut Batch) -> Result<(), ProveError>
 }
 
 /// Whether a proof claims to be of this batch. This is quick, and verifies nothing.
-pub fn has_statement(batch: &Batch, proof: &[u8]) -> bool {
+pub(crate) fn has_statement(batch: &Batch, proof: &[u8]) -> bool {
     Header::read(&mut Reader::new(proof)).is_ok_and(|header| {
         (&header.ids, &header.sequences) == (&batch.ids, &batch.sequences)
             && header.output == lists::encode(&batch.lists())
@@ -81,7 +81,7 @@ pub fn has_statement(batch: &Batch, proof: &[u8]) -> bool {
 }
 
 /// Verifies a stored proof, and checks that it covers exactly this batch.
-pub fn verify_batch_proof(
+pub(crate) fn verify_batch_proof(
     model: &Model,
     batch: &Batch,
     proof: Vec<u8>,
@@ -92,7 +92,7 @@ pub fn verify_batch_proof(
 
 /// Returns the options for a batch's proof. [`check_verdict`] compares the scores, which have each
 /// answer's decoding and masks.
-pub fn batch_options(batch: &Batch) -> VerifyOptions {
+pub(crate) fn batch_options(batch: &Batch) -> VerifyOptions {
     VerifyOptions::any_statement()
         .any_masks(batch.decoding.constraint.is_some())
         .any_decoding(true)

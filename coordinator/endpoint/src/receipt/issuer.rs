@@ -9,7 +9,7 @@ use obelysk_response::reply::{Reply, Request};
 use serde_json::Value;
 
 /// Builds the receipt of one response.
-pub struct ReceiptIssuer {
+pub(crate) struct ReceiptIssuer {
     recorder: AnswerRecorder,
     receipt: Receipt,
     /// The generated answers, in the order of their indices.
@@ -24,7 +24,7 @@ struct OpenAnswer {
 
 impl ReceiptIssuer {
     /// Starts the receipt for `request`, which was parsed from `body`.
-    pub fn new(
+    pub(crate) fn new(
         recorder: &AnswerRecorder,
         api: Api,
         model_id: Digest,
@@ -41,19 +41,19 @@ impl ReceiptIssuer {
     }
 
     /// Returns the response's time, in Unix seconds.
-    pub const fn created(&self) -> u64 {
+    pub(crate) const fn created(&self) -> u64 {
         self.receipt.created
     }
 
     /// Announces the next generated answer, whose text begins with `echo`.
-    pub fn open(&mut self, id: ProofId, echo: &str) {
+    pub(crate) fn open(&mut self, id: ProofId, echo: &str) {
         let mut reply = Reply::default();
         reply.content += echo;
         self.open_answers.push(OpenAnswer { id, reply });
     }
 
     /// Records a chunk that is sent to the client.
-    pub fn push(&mut self, index: usize, chunk: &Chunk) {
+    pub(crate) fn push(&mut self, index: usize, chunk: &Chunk) {
         let Some(open) = self.open_answers.get_mut(index) else {
             return;
         };
@@ -75,7 +75,7 @@ impl ReceiptIssuer {
     }
 
     /// Adds a whole answer. One that failed before it was logged is left out.
-    pub fn add(&mut self, index: usize, id: ProofId, answer: &DeliveredAnswer) {
+    pub(crate) fn add(&mut self, index: usize, id: ProofId, answer: &DeliveredAnswer) {
         let answers = &mut self.receipt.answers;
         if let Some(entry) = self.recorder.entry(id)
             && let Some(root) = self.recorder.log.root_after(entry.number)
@@ -93,7 +93,7 @@ impl ReceiptIssuer {
     }
 
     /// Returns the signed receipt, or `None` if no answer was logged.
-    pub fn sign(&mut self, response: &ResponseBuilder) -> Option<Value> {
+    pub(crate) fn sign(&mut self, response: &ResponseBuilder) -> Option<Value> {
         self.receipt.answers.first()?;
         response.id_digits().clone_into(&mut self.receipt.id);
         let signer = self.recorder.log.signer();

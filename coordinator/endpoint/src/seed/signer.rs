@@ -78,7 +78,7 @@ impl SeedSigner {
     ///
     /// # Errors
     /// The client expects another key.
-    pub fn nonce_for(
+    pub(crate) fn nonce_for(
         &self,
         source: &SeedSource,
         seed: u64,

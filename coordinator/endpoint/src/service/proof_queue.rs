@@ -55,7 +55,7 @@ impl Service {
     ///
     /// # Errors
     /// The server makes no proofs, no longer serves the model, has a full queue, or has no proof left.
-    pub async fn demand_proof(
+    pub(crate) async fn demand_proof(
         &self,
         caller: &Caller,
         id: ProofId,
@@ -97,7 +97,7 @@ impl Service {
     ///
     /// # Errors
     /// The log cannot be read.
-    pub async fn request_proofs(
+    pub(crate) async fn request_proofs(
         &self,
         caller: &Caller,
         ids: &[ProofId],

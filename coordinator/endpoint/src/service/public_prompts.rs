@@ -24,7 +24,7 @@ const RENDER_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// The operator's public prompts.
-pub struct PublicPrompts {
+pub(crate) struct PublicPrompts {
     service: Arc<Service>,
     prompts: Vec<PublicPrompt>,
 }
@@ -42,7 +42,7 @@ impl PublicPrompts {
     ///
     /// # Errors
     /// A request is invalid, or this server cannot continue the proofs of its model.
-    pub async fn publish(
+    pub(crate) async fn publish(
         service: Arc<Service>,
         requests: BTreeMap<PathBuf, Vec<u8>>,
     ) -> Result<Self, EndpointError> {
@@ -68,7 +68,7 @@ impl PublicPrompts {
     }
 
     /// Replaces the proofs that become outdated, until this future is dropped.
-    pub async fn renew(mut self) {
+    pub(crate) async fn renew(mut self) {
         while !self.prompts.is_empty() {
             tokio::time::sleep(RENDER_INTERVAL).await;
             for (index, prompt) in self.prompts.iter_mut().enumerate() {

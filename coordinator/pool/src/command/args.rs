@@ -153,7 +153,7 @@ pub struct SpendArgs {
 /// Options of `deposit`, `transfer` and `withdraw` that make a retry safe.
 #[derive(Args, Clone, Debug, Default)]
 #[non_exhaustive]
-pub struct RetryArgs {
+pub(crate) struct RetryArgs {
     /// Idempotency key, such as an invoice number. The wallet pays each key once, however often the
     /// command is repeated.
     #[arg(long, value_name = "KEY")]

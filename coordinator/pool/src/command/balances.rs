@@ -103,7 +103,7 @@ fn find_token(ledger: &Ledger, asset: u32) -> Option<&Token> {
 
 /// Reports the balances, payments and notes in a ledger, and the deposits that the screener (the
 /// account that admits deposits) has yet to admit.
-pub fn balance_report(ledger: &Ledger, keys: &Keys) -> Report {
+pub(crate) fn balance_report(ledger: &Ledger, keys: &Keys) -> Report {
     let mut text = format!(
         "pool {:#x} on {}, as of block {}",
         ledger.pool,

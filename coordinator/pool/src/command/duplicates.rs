@@ -26,7 +26,7 @@ pub struct RetryPolicy<'a> {
 /// Returns the batch row under which a payment with `--id` is stored: the only line of a batch
 /// whose name cannot be a file name. Fails if the id was used for a different order (a request to
 /// pay an amount to a payee).
-pub fn row_for_id(payer: &Payer, id: &str, order: &Order) -> Result<BatchRow, PoolError> {
+pub(crate) fn row_for_id(payer: &Payer, id: &str, order: &Order) -> Result<BatchRow, PoolError> {
     if id.trim().is_empty() || id.len() > MAX_ID_BYTES {
         return Err(PoolError::Input(format!(
             "--id must be 1 to {MAX_ID_BYTES} bytes of text, such as an invoice number"
@@ -56,7 +56,11 @@ pub fn row_for_id(payer: &Payer, id: &str, order: &Order) -> Result<BatchRow, Po
 
 /// Returns a warning if this order is new and identical to a recent payment. Identical lines within
 /// one batch are intentional and cause no warning.
-pub fn recent_duplicate(payer: &Payer, order: &Order, row: Option<&BatchRow>) -> Option<String> {
+pub(crate) fn recent_duplicate(
+    payer: &Payer,
+    order: &Order,
+    row: Option<&BatchRow>,
+) -> Option<String> {
     let ledger = payer.ledger();
     if ledger.find_repeated(order, row).is_some() {
         return None;

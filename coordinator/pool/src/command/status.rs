@@ -19,7 +19,7 @@ const LISTED_DEPOSITS: usize = 20;
 
 /// Summary of a pool's deposits and spends, computed from all of its events.
 #[derive(Default)]
-pub struct PoolActivity {
+pub(crate) struct PoolActivity {
     /// Deposits that are waiting for the screener (the account that admits deposits), by id.
     pub waiting: BTreeMap<u64, Deposit>,
     /// For each asset, the number of admitted deposits and the accounts that paid them.
@@ -30,7 +30,7 @@ pub struct PoolActivity {
 }
 
 impl PoolActivity {
-    pub async fn read(pool: &Pool) -> Result<Self, PoolError> {
+    pub(crate) async fn read(pool: &Pool) -> Result<Self, PoolError> {
         let head = pool.chain.head().await?;
         let mut activity = Self {
             block: head.number,
@@ -72,7 +72,7 @@ pub async fn list_tokens(pool: &Pool) -> Result<Vec<Token>, PoolError> {
 }
 
 /// Reports the pool's address and the accounts that act as its owner, screener and relayer.
-pub fn roles_report(pool: &Pool) -> Report {
+pub(crate) fn roles_report(pool: &Pool) -> Report {
     let info = &pool.info;
     let format_account = |account: Felt| {
         if account == Felt::ZERO {

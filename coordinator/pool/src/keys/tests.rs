@@ -6,13 +6,13 @@ use crate::address;
 use obelysk_notes::Note;
 
 /// Returns the recovery phrase whose entropy is `byte` repeated 32 times.
-pub fn test_phrase(byte: u8) -> String {
+pub(crate) fn test_phrase(byte: u8) -> String {
     bip39::Mnemonic::from_entropy(&[byte; 32])
         .unwrap()
         .to_string()
 }
 
-pub fn test_keys(byte: u8) -> Keys {
+pub(crate) fn test_keys(byte: u8) -> Keys {
     Keys::read(&test_phrase(byte)).unwrap()
 }
 

@@ -28,7 +28,11 @@ impl Payer {
 
     /// Returns whether an unconfirmed order resumes with the transaction prepared earlier. Fails if
     /// the order could be paid twice.
-    pub fn can_resume(&self, order: &Order, row: Option<&BatchRow>) -> Result<bool, PoolError> {
+    pub(crate) fn can_resume(
+        &self,
+        order: &Order,
+        row: Option<&BatchRow>,
+    ) -> Result<bool, PoolError> {
         let Some(index) = self.ledger().find_repeated(order, row) else {
             return Ok(false);
         };

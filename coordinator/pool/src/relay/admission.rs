@@ -76,7 +76,7 @@ pub struct Admission {
 }
 
 /// Refuses a spend that could expire before it is included in a block.
-pub fn check_expiry(context: &Context, block: u64) -> Result<(), Refusal> {
+pub(crate) fn check_expiry(context: &Context, block: u64) -> Result<(), Refusal> {
     if context.last_block < block.saturating_add(MARGIN_BLOCKS) {
         return Err(Refusal::ExpiresSoon);
     }

@@ -17,7 +17,7 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The roots and nullifiers of a pool as of one block.
 #[derive(Default)]
-pub struct PoolSnapshot {
+pub(crate) struct PoolSnapshot {
     pub head: Option<Block>,
     pub roots: BTreeSet<Felt>,
     pub nullifiers: BTreeSet<Felt>,
@@ -71,7 +71,7 @@ impl PoolSnapshot {
 }
 
 /// Holds a snapshot of a pool and refreshes it on demand.
-pub struct PoolWatcher {
+pub(crate) struct PoolWatcher {
     pool: Pool,
     snapshot: PoolSnapshot,
     /// Start time of the latest refresh, and whether it succeeded.
@@ -79,7 +79,7 @@ pub struct PoolWatcher {
 }
 
 impl PoolWatcher {
-    pub async fn new(pool: Pool) -> Result<Self, PoolError> {
+    pub(crate) async fn new(pool: Pool) -> Result<Self, PoolError> {
         let mut snapshot = PoolSnapshot::default();
         let started_at = Instant::now();
         snapshot.advance(&pool).await?;
@@ -92,7 +92,7 @@ impl PoolWatcher {
 
     /// Returns the snapshot from a refresh that started after `moment`, or `None` if that refresh
     /// failed. All waiting callers share one refresh.
-    pub async fn snapshot_after(&mut self, moment: Instant) -> Option<&PoolSnapshot> {
+    pub(crate) async fn snapshot_after(&mut self, moment: Instant) -> Option<&PoolSnapshot> {
         if self.last_refresh.0 <= moment {
             sleep_until(self.last_refresh.0 + MIN_REFRESH_INTERVAL).await;
             let started_at = Instant::now();

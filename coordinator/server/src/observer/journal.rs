@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 /// nodes writes a tenth of this.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 /// Maximum number of jobs whose logs are retained. Beyond it, the oldest are deleted.
-pub const MAX_RETAINED_JOBS: usize = 1000;
+pub(crate) const MAX_RETAINED_JOBS: usize = 1000;
 /// Capacity of the write queue: several seconds' worth of lines on a busy cluster.
 const MAX_QUEUED_LINES: usize = 8192;
 /// Maximum length of a line that is read back: enough for every text field at its limit, escaped.
@@ -141,17 +141,17 @@ pub const FAILED: &str = "failed";
 /// Event name for a coordinator resuming a job, either from another coordinator or from before its
 /// own restart. Of the results accepted earlier, only those in the [`CARRIED_OVER`] events that
 /// follow remain valid.
-pub const TAKEN_OVER: &str = "taken_over";
+pub(crate) const TAKEN_OVER: &str = "taken_over";
 /// Event name for a result that was accepted before a takeover and remains valid.
-pub const CARRIED_OVER: &str = "stands";
+pub(crate) const CARRIED_OVER: &str = "stands";
 
 /// Event name, only in stored logs, for the start of a step that all nodes computed together.
 /// The first step invalidates the nodes' contributions to any earlier attempt.
-pub const JOINING: &str = "joining";
+pub(crate) const JOINING: &str = "joining";
 
 /// Returns the text of a [`JOINING`] event.
 #[must_use]
-pub fn aggregated_step_text(number: u32) -> String {
+pub(crate) fn aggregated_step_text(number: u32) -> String {
     format!("joint step {number}")
 }
 
@@ -260,7 +260,7 @@ impl Journal {
 
     /// Like [`Journal::write`], but blocks while the queue is full. Use it for events whose loss
     /// would change the meaning of the rest of the log.
-    pub fn write_blocking(&self, job: JobId, entry: Entry) {
+    pub(crate) fn write_blocking(&self, job: JobId, entry: Entry) {
         if let Some(queue) = &self.0 {
             let _ = queue.lines.send((job, entry));
         }

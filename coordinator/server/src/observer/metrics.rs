@@ -71,7 +71,7 @@ pub struct Metrics {
 
 /// A snapshot of the values that are polled instead of counted as they change.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct MetricsSnapshot {
+pub(crate) struct MetricsSnapshot {
     pub(crate) jobs: [u32; JobState::ALL.len()],
     /// Work items by kind, then by phase.
     pub(crate) items: [[u32; ItemPhase::ALL.len()]; WorkKind::EVERY.len()],

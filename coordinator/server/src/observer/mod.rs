@@ -32,9 +32,8 @@ use crate::accounts::is_cancellation;
 use crate::overview::storage::PeerStorage;
 use crate::reachability::{ClockOffsets, ClosedPorts};
 use crate::replies::clip;
-pub use journal::{
-    DONE, Entry, FAILED, Id, JobSummary, Journal, MAX_RETAINED_JOBS, Replay, replay,
-};
+pub(crate) use journal::MAX_RETAINED_JOBS;
+pub use journal::{DONE, Entry, FAILED, Id, JobSummary, Journal, Replay, replay};
 pub(super) use metrics::{Metrics, MetricsSnapshot, WORK_OUTCOMES};
 use timeline::Timeline;
 

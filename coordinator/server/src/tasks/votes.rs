@@ -28,7 +28,7 @@ const OVERDUE_FACTOR: u32 = 4;
 
 /// A task whose inputs exist and whose result is not yet decided.
 #[derive(Clone, Copy, Debug)]
-pub struct PendingTask {
+pub(crate) struct PendingTask {
     pub id: TaskId,
     /// The segment whose tensors the task reads.
     pub segment: Option<usize>,
@@ -75,7 +75,7 @@ struct ActiveTask {
 
 /// Tracks the results and nodes of one job.
 #[derive(Debug)]
-pub struct Votes {
+pub(crate) struct Votes {
     /// Number of nodes that must agree on each result.
     replicas: usize,
     needs: TaskNeeds,
@@ -94,7 +94,7 @@ pub struct Votes {
 }
 
 /// Formats a node for display: its name and an id prefix long enough for `obelysk node evict`.
-pub fn describe_node(name: &str, node: NodeKeyId) -> String {
+pub(crate) fn describe_node(name: &str, node: NodeKeyId) -> String {
     format!("{} ({:.12})", name.escape_debug(), node.to_string())
 }
 
@@ -113,21 +113,21 @@ impl Votes {
         }
     }
 
-    pub const fn replicas(&self) -> usize {
+    pub(crate) const fn replicas(&self) -> usize {
         self.replicas
     }
 
-    pub const fn has_several_machines(&self) -> bool {
+    pub(crate) const fn has_several_machines(&self) -> bool {
         self.has_several_machines
     }
 
     /// Gives each machine one vote, because two could take part before the client's connection was lost.
-    pub const fn require_several_machines(&mut self) {
+    pub(crate) const fn require_several_machines(&mut self) {
         self.has_several_machines = true;
     }
 
     /// Records the machines of the current workers.
-    pub fn observe(&mut self, workers: &[Worker]) {
+    pub(crate) fn observe(&mut self, workers: &[Worker]) {
         for worker in workers {
             self.nodes.entry(worker.node).or_default().machine = Some(worker.machine());
         }
@@ -153,7 +153,7 @@ impl Votes {
     }
 
     /// Replaces all results with those that the coordinator has stored.
-    pub fn restore(&mut self, results: Vec<TaskResult>) {
+    pub(crate) fn restore(&mut self, results: Vec<TaskResult>) {
         self.results.clear();
         results.into_iter().for_each(|result| self.insert(result));
     }
@@ -165,7 +165,7 @@ impl Votes {
         results.push(result);
     }
 
-    pub fn record_result(&mut self, result: TaskResult, now: Instant) {
+    pub(crate) fn record_result(&mut self, result: TaskResult, now: Instant) {
         if let Some((_, since)) = self.running.remove(&result.node) {
             // A late result for a decided task must not raise the overdue limit, or one node could
             // extend the limit indefinitely.
@@ -179,7 +179,7 @@ impl Votes {
         self.insert(result);
     }
 
-    pub fn record_failure(
+    pub(crate) fn record_failure(
         &mut self,
         task: TaskId,
         node: NodeKeyId,
@@ -213,7 +213,7 @@ impl Votes {
     }
 
     /// Discards a result that has failed its check, and gives its node no more tasks.
-    pub fn reject(&mut self, wrong: &TaskResult) {
+    pub(crate) fn reject(&mut self, wrong: &TaskResult) {
         let results = self.results.entry(wrong.task).or_default();
         results.retain(|result| result.node != wrong.node);
         let record = self.nodes.entry(wrong.node).or_default();
@@ -222,13 +222,13 @@ impl Votes {
 
     /// Keeps one of a task's results, which have all passed their check. They may differ, for example in a
     /// proof's nonce, and a vote would then blame an honest node.
-    pub fn keep_one(&mut self, task: TaskId) {
+    pub(crate) fn keep_one(&mut self, task: TaskId) {
         let results = self.results.entry(task).or_default();
         results.sort_by(|a, b| a.outputs.cmp(&b.outputs));
         results.truncate(1);
     }
 
-    pub fn results_of(&self, task: TaskId) -> &[TaskResult] {
+    pub(crate) fn results_of(&self, task: TaskId) -> &[TaskResult] {
         self.results.get(&task).map_or(&[], Vec::as_slice)
     }
 
@@ -259,7 +259,7 @@ impl Votes {
 
     /// Compares a task's results and returns the verdict. Nodes that are outvoted get no more
     /// tasks.
-    pub fn judge(&mut self, task: TaskId) -> Verdict {
+    pub(crate) fn judge(&mut self, task: TaskId) -> Verdict {
         let results = self.results_of(task).to_vec();
         if let (Some(outputs), 0) = self.leading_outputs(task) {
             let outputs = outputs.clone();
@@ -299,7 +299,7 @@ impl Votes {
     }
 
     /// Returns the reason why a node cannot take any task, or `None` if it is usable.
-    pub fn exclusion_reason(&self, worker: &Worker) -> Option<String> {
+    pub(crate) fn exclusion_reason(&self, worker: &Worker) -> Option<String> {
         let resources = worker.resources;
         let shortage = self
             .needs
@@ -309,7 +309,7 @@ impl Votes {
 
     /// Describes the response that keeps a node from taking a task: its own result or refusal, or
     /// that of another node with which it shares a vote.
-    pub fn describe_response(&self, worker: &Worker, task: TaskId) -> Option<String> {
+    pub(crate) fn describe_response(&self, worker: &Worker, task: TaskId) -> Option<String> {
         let own_vote = self.voter(worker.node, worker.machine());
         let mut refusals = self.refusals.get(&task).into_iter().flatten();
         let refusal = refusals.find(|(node, _)| self.voter_of(**node) == own_vote);
@@ -352,7 +352,7 @@ impl Votes {
     }
 
     /// Returns whether no node is computing a pending task and no node could take one.
-    pub fn is_stuck(&self, pending: &[PendingTask], workers: &[Worker]) -> bool {
+    pub(crate) fn is_stuck(&self, pending: &[PendingTask], workers: &[Worker]) -> bool {
         !pending.iter().any(|task| {
             workers.iter().any(|worker| {
                 worker.running == Some(task.id) || self.may_take(worker, task.id, workers)
@@ -361,7 +361,7 @@ impl Votes {
     }
 
     /// Returns whether the node's task has been running for suspiciously long.
-    pub fn is_overdue(&self, node: NodeKeyId, now: Instant) -> bool {
+    pub(crate) fn is_overdue(&self, node: NodeKeyId, now: Instant) -> bool {
         let limit = MIN_OVERDUE.max(self.longest_task * OVERDUE_FACTOR);
         self.running
             .get(&node)
@@ -370,7 +370,7 @@ impl Votes {
 
     /// Assigns up to `max_count` tasks to idle nodes. Returns pairs of an index into `pending`, which is
     /// ordered by priority, and a node.
-    pub fn assign(
+    pub(crate) fn assign(
         &mut self,
         pending: &[PendingTask],
         workers: &[Worker],

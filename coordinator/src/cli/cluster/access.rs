@@ -5,7 +5,7 @@ use super::args::AdminArgs;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
-use obelysk_node::service::Dialer;
+use obelysk_net::service::Dialer;
 use obelysk_runtime::cluster::credentials::{ADMIN_FILE, CLIENT_FILE};
 use obelysk_runtime::cluster::submit::JobClient;
 use obelysk_sdk::{Cluster, Error};

@@ -8,16 +8,16 @@ use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use obelysk_coordinator::identity::UNLIMITED_USES;
-use obelysk_node::CoordinatorAddress;
-use obelysk_node::error::TransportError;
-use obelysk_node::identity::{
+use obelysk_net::CoordinatorAddress;
+use obelysk_net::error::TransportError;
+use obelysk_net::identity::{
     Credential, Id, Token, TokenSeed, coordinators, new_admin, new_client, send_request_within,
     unix_now,
 };
-use obelysk_node::service::Dialer;
-use obelysk_node::service::jobs::{self, JobStatus};
-use obelysk_node::transport::quinn::{Connection, Endpoint};
-use obelysk_node::transport::{CLOSE_DONE, connect};
+use obelysk_net::service::Dialer;
+use obelysk_net::service::jobs::{self, JobStatus};
+use obelysk_net::transport::quinn::{Connection, Endpoint};
+use obelysk_net::transport::{CLOSE_DONE, connect};
 use obelysk_protocol::wire::{
     ClientEntry, ClientsAfter, MAX_CONTROL_BYTES, Message, ModelWithdraw, NodeDrain, NodeEntry,
     NodeEvict, NodesAfter, TokenEntry, TokenNew, TokenRevoke, TokensAfter,

@@ -7,7 +7,7 @@ use crate::cli::args::AdminCommand;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
-use obelysk_node::identity::write_private;
+use obelysk_net::identity::write_private;
 use obelysk_protocol::wire::{AdminsRevoke, Message};
 
 /// Runs `admin …`.

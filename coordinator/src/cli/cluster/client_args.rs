@@ -4,8 +4,8 @@ use super::access::AccessArgs;
 use super::args::{AdminArgs, parse_seconds};
 use chrono::NaiveDate;
 use clap::{Args, Subcommand, value_parser};
-use obelysk_node::service::accounts::{Limits, MAX_JOBS, MAX_WEIGHT};
-use obelysk_node::service::teams::Rules;
+use obelysk_net::service::accounts::{Limits, MAX_JOBS, MAX_WEIGHT};
+use obelysk_net::service::teams::Rules;
 use obelysk_protocol::wire::MAX_NAME_BYTES;
 use std::path::PathBuf;
 

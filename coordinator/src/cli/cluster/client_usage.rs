@@ -7,8 +7,8 @@ use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, hex, table};
 use chrono::{DateTime, Datelike as _, NaiveDate};
-use obelysk_node::identity::{Id, unix_now};
-use obelysk_node::service::accounts::{self, DailyUsage, Usage};
+use obelysk_net::identity::{Id, unix_now};
+use obelysk_net::service::accounts::{self, DailyUsage, Usage};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 

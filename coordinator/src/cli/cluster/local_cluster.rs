@@ -4,8 +4,8 @@ use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{Home, this_program};
 use crate::cli::common::output::Out;
 pub use obelysk_coordinator::local_cluster::LocalCluster;
-use obelysk_node::ModelFolder;
 pub use obelysk_runtime::cluster::blocking::Runtime;
+use obelysk_runtime::models::model_folder::ModelFolder;
 
 /// Creates a multi-threaded runtime.
 pub fn runtime() -> Result<Runtime, Failure> {

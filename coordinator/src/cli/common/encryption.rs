@@ -8,7 +8,7 @@ use super::exit::Failure;
 use age::armor::{ArmoredReader, ArmoredWriter, Format};
 use age::{DecryptError, Decryptor, Encryptor, IdentityFile, Recipient, scrypt};
 use obelysk_files::decode_text;
-use obelysk_node::identity::read_private_text;
+use obelysk_net::identity::read_private_text;
 use std::borrow::Cow;
 use std::io::{Read as _, Write as _};
 use std::path::Path;

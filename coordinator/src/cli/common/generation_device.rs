@@ -8,7 +8,7 @@ use super::output::Out;
 use crate::cli::args::DeviceArgs;
 use crate::cli::model::register::{self, RegisterOptions};
 use clap::Args;
-use obelysk_node::service::generate::DraftSource;
+use obelysk_net::service::generate::DraftSource;
 use obelysk_runtime::inference::generation_devices::GenerationDevices;
 
 /// Options of speculative decoding.

@@ -3,11 +3,11 @@
 use super::exit::Failure;
 use super::output::Out;
 use obelysk_coordinator::SdkExtension;
-use obelysk_node::ModelFolder;
 use obelysk_runtime::cluster::remote::{self, ClusterClient};
 use obelysk_runtime::host::Host;
 pub use obelysk_runtime::models::home::name_of;
 use obelysk_runtime::models::home::{self, HomeFolder};
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_sdk::{Error, Model};
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};

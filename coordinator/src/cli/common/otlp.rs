@@ -2,11 +2,11 @@
 //! `$OTEL_EXPORTER_OTLP_ENDPOINT/v1/traces`.
 //!
 //! Each job is one trace across all machines, because trace and span ids are derived from the job
-//! and the lease ([`obelysk_node::trace`]). Only job spans are exported. They contain no model
+//! and the lease ([`obelysk_net::trace`]). Only job spans are exported. They contain no model
 //! input, no network addresses and no names other than node names. Spans that the collector does
 //! not accept are dropped, so exporting never blocks work.
 
-use obelysk_node::trace::{LeaseSpan, hex, job_span_id};
+use obelysk_net::trace::{LeaseSpan, hex, job_span_id};
 use serde_json::{Value, json};
 use std::fmt;
 use std::sync::mpsc;
@@ -206,7 +206,7 @@ mod tests {
         let job = [0xab; 32];
         tracing::subscriber::with_default(subscriber, || {
             drop(tracing::info_span!("unrelated", epoch = 1_u64));
-            drop(obelysk_node::trace::run_span(&job, "prove/3", 17, "rack-1"));
+            drop(obelysk_net::trace::run_span(&job, "prove/3", 17, "rack-1"));
         });
         let export = received
             .recv_timeout(Duration::from_secs(60))

@@ -2,7 +2,7 @@
 //! coordinator needs to serve TCP.
 
 use super::exit::Failure;
-use obelysk_node::transport::Transport;
+use obelysk_net::transport::Transport;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Environment variable with the default of `--transport`.

@@ -4,7 +4,7 @@ use super::commands::print_limits;
 use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::proving::proof_report::print_job_commands;
 use clap::Args;
-use obelysk_node::service::task_jobs::Accepted;
+use obelysk_net::service::task_jobs::Accepted;
 use obelysk_sdk::{ClusterRegisterOptions, PublishedModel};
 use std::path::PathBuf;
 use std::time::Duration;

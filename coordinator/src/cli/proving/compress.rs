@@ -9,7 +9,7 @@ use crate::cli::common::home::{Home, read_bounded};
 use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::model::register;
 use clap::Args;
-use obelysk_node::usage;
+use obelysk_net::usage;
 use obelysk_runtime::compression::{self, refuse_continued};
 use obelysk_sdk::{CompressOptions, CompressedProof, DeviceChoice, Model, Proof};
 use std::path::{Path, PathBuf};

@@ -4,14 +4,13 @@ use super::decoding::DecodingReport;
 use super::prompts::{PromptSource, Prompts, ProofScope, usable_prompts};
 use super::texts::{self, sampling_params, sequence_lengths, split_sequences};
 use crate::cli::args::GenerateArgs;
-use crate::cli::common::device;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
-use crate::cli::common::log_append;
 use crate::cli::common::output::{Out, hex};
+use crate::cli::common::{device, log_append};
 use obelysk_endpoint::log::Answer;
 use obelysk_endpoint::{ProofId, random};
-use obelysk_node::identity::FolderLock;
+use obelysk_net::identity::FolderLock;
 use obelysk_sdk::{CompletionEnd, Inference, Model};
 use std::path::Path;
 

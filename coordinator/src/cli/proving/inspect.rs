@@ -12,7 +12,6 @@ use crate::cli::common::home::{Home, read_bounded};
 use crate::cli::common::output::{Out, format_size, hex, plural};
 use crate::cli::stored;
 use obelysk_gates::compressed::{CompressedProof, is_compressed, skip_to_header};
-use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::circuit::lists::{self, SequenceLists};
 use obelysk_protocol::circuit::padded::{Class, announced_class};
@@ -26,6 +25,7 @@ use obelysk_protocol::verifier::proof::{
     Header, SegmentProof, opening_shape, write_claims, write_segment,
 };
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use serde::Serialize;
 use serde_json::json;
 

@@ -13,12 +13,12 @@ use crate::cli::args::{ChatArgs, CompletionArgs, GenerateArgs, ProveArgs, Sampli
 use crate::cli::common::exit::Failure;
 use crate::cli::common::output::Out;
 use obelysk_endpoint::random;
-use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use obelysk_runtime::inference::generate;
 use obelysk_runtime::models::model_files::ModelFiles;
+use obelysk_runtime::models::model_folder::ModelFolder;
 pub use obelysk_runtime::text::prompts::{Chat, PromptEncoder};
 use obelysk_runtime::text::prompts::{Prompt, validate_prompt};
 use obelysk_sdk::{Constraint, Decoding, GivenCompletion, Inference, Request};

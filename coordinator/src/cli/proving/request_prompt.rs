@@ -5,11 +5,11 @@ use super::prompts::PromptEncoder;
 use crate::cli::args::VerifyArgs;
 use crate::cli::common::exit::Failure;
 use obelysk_endpoint::Dialect;
-use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::verifier::Verdict;
 use obelysk_response::reply::{Request, SeedSource, read_parameters};
 use obelysk_runtime::models::model_files::ModelFiles;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_sdk::{WarningCode, Warnings};
 use std::path::Path;
 

@@ -17,8 +17,8 @@ use crate::cli::common::shell::quote;
 use crate::cli::model::register;
 use clap::{ArgGroup, Args};
 use obelysk_model::infer::int16::score::MAX_TOP_LOGPROBS;
-use obelysk_node::ModelFolder;
 use obelysk_runtime::models::model_files::ModelFiles;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_sdk::{Decoding, GenerateOn, Inference, Model, Proof, ProveOptions, Prover};
 use std::path::{Path, PathBuf};
 

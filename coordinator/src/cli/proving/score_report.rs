@@ -6,10 +6,9 @@ use super::texts::{self, TextDecoder, split_sequences};
 use super::verify;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
-use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::Sequence;
-use obelysk_sdk::Inference;
-use obelysk_sdk::{CompletionScore, TokenScore, Tolerance, Truncation};
+use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_sdk::{CompletionScore, Inference, TokenScore, Tolerance, Truncation};
 use serde_json::{Value, json};
 
 /// Sequences with the scores of their completions.

@@ -12,9 +12,9 @@ use crate::cli::model::register::{self, LocalSource};
 use clap::{ArgGroup, Args};
 use obelysk_model::import::TextTokenizer;
 use obelysk_model::manifest::write_generation_files;
-use obelysk_node::model_folder::REGISTERED_FILE;
 use obelysk_runtime::models::manifest::{self, MANIFEST_FILE};
 use obelysk_runtime::models::model_files::{ModelFiles, TOKENIZER_FILE};
+use obelysk_runtime::models::model_folder::REGISTERED_FILE;
 use obelysk_text::tokenizer::Tokenize as _;
 use std::path::{Path, PathBuf};
 

@@ -10,9 +10,9 @@ use crate::cli::common::home::{Home, read_bounded};
 use crate::cli::common::output::{Out, hex};
 use clap::Args;
 use obelysk_gates::compressed::{self, Statement, is_compressed};
-use obelysk_node::ModelFolder;
 use obelysk_protocol::verifier::{self, VerifyOptions};
 use obelysk_runtime::compression;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_sdk::{
     Checkpoint, DefaultSampling, LogKey, Rejection, ResponseError, ResponseOptions,
     ResponseVerifier, VerificationKey, VerifiedResponse, WarningCode, WarningPolicy, Warnings,

@@ -4,16 +4,16 @@
 use obelysk_endpoint::ServedModel;
 use obelysk_endpoint::proofs::{Backlog, ProofQueue, ProofShape};
 use obelysk_model::validate::internal::{ProofSize, Step, link_limits};
-use obelysk_node::engine::estimate::ItemEstimates;
-use obelysk_node::estimate::estimate_groups;
-use obelysk_node::identity::Id;
-use obelysk_node::service::backlog::{self, ModelBacklog, Report};
-use obelysk_node::service::{Dialer, LeaderStream, ServiceError};
+use obelysk_net::engine::estimate::ItemEstimates;
+use obelysk_net::identity::Id;
+use obelysk_net::service::backlog::{self, ModelBacklog, Report};
+use obelysk_net::service::{Dialer, LeaderStream, ServiceError};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::proving::estimate::estimate_groups;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -137,7 +137,7 @@ async fn report_to_leader(
     latest: watch::Receiver<Report>,
     queue: Option<ProofQueue>,
 ) {
-    use obelysk_node::watch::WatchExt as _;
+    use obelysk_net::watch::WatchExt as _;
     let mut stream: Option<LeaderStream> = None;
     loop {
         tokio::time::sleep(REPORT_INTERVAL).await;

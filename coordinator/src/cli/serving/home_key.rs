@@ -6,7 +6,7 @@ use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use age::secrecy::ExposeSecret as _;
-use obelysk_node::identity::private_folder;
+use obelysk_net::identity::private_folder;
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;

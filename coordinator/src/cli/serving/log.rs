@@ -12,7 +12,7 @@ use obelysk_endpoint::Tree;
 use obelysk_endpoint::audit::drand;
 use obelysk_endpoint::erase::erase;
 use obelysk_endpoint::log::{self, DataKey, Line, LogError, excerpt};
-use obelysk_node::identity::unix_now;
+use obelysk_net::identity::unix_now;
 use obelysk_protocol::transcript::Digest;
 use serde_json::json;
 use std::collections::BTreeSet;

@@ -8,7 +8,7 @@ use crate::cli::common::home::Home;
 use crate::cli::common::log_append::LOG_FOLDER;
 use crate::cli::common::output::Out;
 use obelysk_endpoint::log::{self, DataKey};
-use obelysk_node::identity::FolderLock;
+use obelysk_net::identity::FolderLock;
 use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 

@@ -9,11 +9,9 @@ use crate::cli::proving::prove;
 use obelysk_coordinator::CoordinatorError;
 use obelysk_endpoint::proofs::{Batch, ContinueError, ContinuedProof, ProveError, Prover};
 use obelysk_endpoint::{Model, ServedModel};
+use obelysk_net::service::Dialer;
+use obelysk_net::service::supply::{FailureCause, failure_cause};
 use obelysk_net::submit::SubmitError;
-use obelysk_node::ModelFolder;
-use obelysk_node::job_bytes::JobSpec;
-use obelysk_node::service::Dialer;
-use obelysk_node::service::supply::{FailureCause, failure_cause};
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::transcript::Digest;
@@ -22,7 +20,9 @@ use obelysk_runtime::cluster::credentials::block_on;
 use obelysk_runtime::host::LogHost;
 use obelysk_runtime::inference::generate::Tokens;
 use obelysk_runtime::inference::score::MeasuredBatch;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::proving::chain::{Answer, require_continuable};
+use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::ungrouped::modes::JobMode;
 use obelysk_sdk::error::{ClusterError, RequestError};
 use obelysk_sdk::{Error, Inference, Proof, ProveOptions};
@@ -340,7 +340,7 @@ fn job_error(reason: String, cause: Option<FailureCause>, sequences: usize) -> P
 mod tests {
     use super::*;
     use obelysk_coordinator_core::{JobFailure, Work};
-    use obelysk_node::engine::WorkKind;
+    use obelysk_net::engine::WorkKind;
 
     #[test]
     fn a_batch_that_fits_no_node_is_split_and_a_single_answer_waits() {

@@ -3,8 +3,8 @@
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, heartbeat, hex};
-use obelysk_node::ModelFolder;
 use obelysk_proxy::{ProxyArgs, Severity, StartError, TrustedModel};
+use obelysk_runtime::models::model_folder::ModelFolder;
 use std::path::Path;
 
 /// Runs the proxy until it is stopped.

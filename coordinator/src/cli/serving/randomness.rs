@@ -10,7 +10,7 @@ use crate::cli::common::output::Out;
 use obelysk_endpoint::audit::drand::{CHAIN, Round, first_after, published_unix_s};
 use obelysk_endpoint::checkpoint::{Checkpoint, LogKey};
 use obelysk_model::fetch::client_config;
-use obelysk_node::identity::unix_now;
+use obelysk_net::identity::unix_now;
 use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;

@@ -22,13 +22,13 @@ use obelysk_endpoint::{
     EndpointSettings, Prove, SamplingSetting, ServedModel,
 };
 use obelysk_model::{StoredModel, WeightSource as _};
-use obelysk_node::ModelFolder;
 use obelysk_node::config::AUTO_DEVICE;
 use obelysk_runtime::cluster::remote::{self, ClusterClient};
 use obelysk_runtime::inference::generate::open_weights;
 use obelysk_runtime::inference::generation_devices::GenerationDevices;
 use obelysk_runtime::inference::products;
 use obelysk_runtime::models::model_files::ModelFiles;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::register::misreading;
 use obelysk_sdk::DeviceChoice;
 use serde_json::json;

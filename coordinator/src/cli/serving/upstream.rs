@@ -12,11 +12,11 @@ use obelysk_endpoint::upstream::{
 use obelysk_model::WeightSource;
 use obelysk_model::chat::Message;
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
-use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::lists::check_model;
 use obelysk_protocol::verifier::CompletionScore;
 use obelysk_runtime::cluster::remote::ClusterClient;
 use obelysk_runtime::host::{Host, Stage};
+use obelysk_runtime::models::model_folder::ModelFolder;
 use std::path::PathBuf;
 
 /// The environment variable with the upstream's API key.

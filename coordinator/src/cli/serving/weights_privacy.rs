@@ -3,7 +3,7 @@
 
 use crate::cli::common::home::{Home, name_of};
 use obelysk_endpoint::ProofBudget;
-use obelysk_node::ModelFolder;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::models::published::is_published;
 use obelysk_runtime::proving::hidden::{HiddenError, ProofCounter};
 use std::sync::Arc;

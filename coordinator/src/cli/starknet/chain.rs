@@ -280,7 +280,7 @@ fn prompt_secret(question: &str) -> Option<String> {
 fn load_model_and_proof(
     home: &Home,
     args: &KeyArgs,
-) -> Result<(obelysk_node::ModelFolder, Vec<u8>), Failure> {
+) -> Result<(obelysk_runtime::models::model_folder::ModelFolder, Vec<u8>), Failure> {
     let model = home.open(&args.model)?;
     let proof = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
     refuse_continued(&proof)?;

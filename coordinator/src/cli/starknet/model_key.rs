@@ -7,8 +7,8 @@ use crate::cli::common::home::{Home, write_atomic};
 use crate::cli::common::output::Out;
 use crate::cli::proving::compress::{check_writable, report_rejection};
 use obelysk_gates::compressed::{DEFAULT_LIST_TOKENS, PADDED_DERIVATION};
-use obelysk_node::ModelFolder;
 use obelysk_runtime::compression;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_starknet::command::Report;
 use obelysk_starknet::submit::compressed::is_compressible;
 

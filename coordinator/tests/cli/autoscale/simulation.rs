@@ -5,8 +5,8 @@ use obelysk_coordinator::core::autoscale::{Autoscaler, Limits, Observation, Verb
 use obelysk_coordinator::core::demand::{Costs, FleetDemand, ScalePolicy, Scaler};
 use obelysk_coordinator::core::view::{ItemState, ItemView, JobView, View};
 use obelysk_coordinator::core::{JobId, NodeId, Work};
-use obelysk_node::WorkKind;
-use obelysk_node::service::supply::{Fitness, Overview};
+use obelysk_net::engine::WorkKind;
+use obelysk_net::service::supply::{Fitness, Overview};
 use obelysk_protocol::wire::NodeState;
 use std::collections::BTreeMap;
 use std::time::Duration;

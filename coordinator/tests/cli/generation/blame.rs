@@ -9,11 +9,11 @@ use super::{
 use crate::faults::wait_until;
 use crate::toy::TestHome;
 use obelysk_coordinator::CoordinatorError;
-use obelysk_node::job_bytes::JobSpec;
-use obelysk_node::service::generate::{self, Prompt, Request};
+use obelysk_net::service::generate::{self, Prompt, Request};
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::decoding::DecodingOption;
 use obelysk_protocol::verifier::mode::MODE_AGGREGATED;
+use obelysk_runtime::proving::job_bytes::JobSpec;
 
 const PROMPT: [u32; 3] = [5, 6, 7];
 const TOKENS: usize = 6;

@@ -12,11 +12,11 @@ use crate::endpoint::chat_request;
 use crate::faults::wait_until;
 use crate::toy::TestHome;
 use obelysk_model::infer::int16::score::GivenCompletion;
-use obelysk_node::identity::Id;
-use obelysk_node::service::accounts::{self, Limits};
-use obelysk_node::service::generate::{self, Prompt, Request, Update};
-use obelysk_node::service::score::{self, Scoring};
-use obelysk_node::service::{self, Dialer, ServiceError};
+use obelysk_net::identity::Id;
+use obelysk_net::service::accounts::{self, Limits};
+use obelysk_net::service::generate::{self, Prompt, Request, Update};
+use obelysk_net::service::score::{self, Scoring};
+use obelysk_net::service::{self, Dialer, ServiceError};
 use tokio::runtime::Runtime;
 
 /// Returns a cluster of one node, and the dialer of a second credential.

@@ -7,16 +7,16 @@ use obelysk_coordinator::{CoordinatorError, JobResult, Submitter, submit_remote_
 use obelysk_model::infer::BatchGenerator;
 use obelysk_model::infer::int16::score::{GivenCompletion, Measured, measure};
 use obelysk_model::{StoredModel, WeightSource};
-use obelysk_node::job_bytes::JobSpec;
-use obelysk_node::service::generate::{self, Prompt, Request, Update};
-use obelysk_node::service::jobs::{self, MAX_SMALL_SPEC_BYTES};
-use obelysk_node::service::masks::{MASKS_AHEAD, MaskSource};
-use obelysk_node::service::score::{self, TooFar};
-use obelysk_node::service::{Dialer, ServiceError};
+use obelysk_net::service::generate::{self, Prompt, Request, Update};
+use obelysk_net::service::jobs::{self, MAX_SMALL_SPEC_BYTES};
+use obelysk_net::service::masks::{MASKS_AHEAD, MaskSource};
+use obelysk_net::service::score::{self, TooFar};
+use obelysk_net::service::{Dialer, ServiceError};
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::decoding::{Decoding, DecodingOption};
 use obelysk_protocol::circuit::lists::{SequenceLists, TokenMask};
 use obelysk_protocol::verifier::mode::MODE_AGGREGATED;
+use obelysk_runtime::proving::job_bytes::JobSpec;
 use std::collections::BTreeSet;
 use tokio::runtime::Runtime;
 

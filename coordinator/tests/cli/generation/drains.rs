@@ -9,8 +9,8 @@ use super::replicas::{Case, SAMPLED, is_whole_replica};
 use super::{Cluster, SETTINGS, registrar_home};
 use crate::faults::wait_until;
 use crate::toy::TestHome;
-use obelysk_node::service::generate;
-use obelysk_node::service::masks::MaskSource;
+use obelysk_net::service::generate;
+use obelysk_net::service::masks::MaskSource;
 use obelysk_protocol::circuit::lists::TokenMask;
 
 const TOKENS: usize = 120;

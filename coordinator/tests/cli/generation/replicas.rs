@@ -9,8 +9,8 @@ use crate::faults::wait_until;
 use crate::toy::TestHome;
 use obelysk_model::infer::sample_batch;
 use obelysk_model::{StoredModel, WeightSource};
-use obelysk_node::service::Dialer;
-use obelysk_node::service::generate::{self, Prompt, Request, Update};
+use obelysk_net::service::Dialer;
+use obelysk_net::service::generate::{self, Prompt, Request, Update};
 use obelysk_protocol::circuit::Sampling;
 use serde_json::Value;
 

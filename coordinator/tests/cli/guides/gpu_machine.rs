@@ -11,9 +11,9 @@ use crate::stand_in::stand_in;
 use crate::toy::TestHome;
 use obelysk_cuda::budget::{Machine, ModelMemory, ProvingWeights};
 use obelysk_model::tiny::{self, Family, Options};
-use obelysk_node::ModelFolder;
 use obelysk_node::resources::{UNLIMITED, model_cache_limit, model_disk_bytes};
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_test_driver::{Counts, FAULT_PREFIX, LinkFault, Setting, StandIn, set_faults};
 use serde_json::{Value, json};
 use std::process::Command;
@@ -143,7 +143,7 @@ impl Journey {
         session.environment = Some(environment);
 
         let host_bytes = reference.scale(HOST_BYTES) + gpus as u64 * MIN_NODE_BYTES;
-        let processes = (obelysk_node::machine::MemoryBudget::of_node(1).total_bytes() as u64
+        let processes = (obelysk_runtime::machine::MemoryBudget::of_node(1).total_bytes() as u64
             / host_bytes)
             .max(1);
         let model = &reference.registered;

@@ -239,7 +239,7 @@ impl<'a> Journey<'a> {
                 ("AWS_SECRET_ACCESS_KEY", SECRET.to_owned()),
             ];
             let key = "5a".repeat(32);
-            obelysk_node::identity::write_private(&buyer.home.path("shared.key"), key.as_bytes())
+            obelysk_net::identity::write_private(&buyer.home.path("shared.key"), key.as_bytes())
                 .unwrap();
         }
         Self {

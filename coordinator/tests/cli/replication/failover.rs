@@ -4,11 +4,11 @@
 use super::{Replica, start_group, wait_for_group, wait_until};
 use crate::nodes::Running;
 use crate::toy::TestHome;
+use obelysk_net::CoordinatorAddress;
+use obelysk_net::identity::{Credential, send_request, unix_now};
+use obelysk_net::service::{self, Dialer, jobs};
+use obelysk_net::transport::quinn::ConnectionError;
 use obelysk_netem::{Faults, UdpRelay};
-use obelysk_node::CoordinatorAddress;
-use obelysk_node::identity::{Credential, send_request, unix_now};
-use obelysk_node::service::{self, Dialer, jobs};
-use obelysk_node::transport::quinn::ConnectionError;
 use obelysk_protocol::wire::{Message, PeersGet};
 use std::fs::File;
 use std::time::Duration;

@@ -4,7 +4,7 @@ use super::{Team, cluster_with_toy, column};
 use crate::endpoint::Server;
 use crate::journeys::cluster::{Cluster, wait_until};
 use crate::verdicts::shared_decoder_home;
-use obelysk_node::identity::unix_now;
+use obelysk_net::identity::unix_now;
 use serde_json::{Value, json};
 
 fn open_client(cluster: &Cluster, name: &str) -> Value {

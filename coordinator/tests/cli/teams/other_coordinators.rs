@@ -1,11 +1,11 @@
 //! Tests that a fetched proof is verified, against a coordinator that returns a wrong one.
 
 use crate::toy::TestHome;
-use obelysk_node::identity::{Credential, Id, NodeKey, write_private};
-use obelysk_node::service::jobs::{JobState, JobStatus, Request, Response};
-use obelysk_node::service::{self, Opening};
-use obelysk_node::transport::quinn::{RecvStream, SendStream};
-use obelysk_node::transport::{Fingerprint, SERVER_NAME, ServerTls, listen, write_message};
+use obelysk_net::identity::{Credential, Id, NodeKey, write_private};
+use obelysk_net::service::jobs::{JobState, JobStatus, Request, Response};
+use obelysk_net::service::{self, Opening};
+use obelysk_net::transport::quinn::{RecvStream, SendStream};
+use obelysk_net::transport::{Fingerprint, SERVER_NAME, ServerTls, listen, write_message};
 use obelysk_protocol::wire::{Coordinators, MAX_CONTROL_BYTES, Message};
 use obelysk_sdk::Model;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};

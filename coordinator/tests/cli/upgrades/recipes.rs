@@ -6,7 +6,7 @@ use crate::registering::{
 };
 use crate::toy::{RunOutput, TestHome, with_trees};
 use obelysk_model::tiny::{Family, Options, WeightFormat};
-use obelysk_node::ModelFolder;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_sdk::{Trees, Weights};
 use obelysk_test_support::http::{MockServer, Response};
 use serde_json::Value;

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use obelysk_coordinator::core::{Effect, Fact, JobEvent, JobId, MAX_NODE_DEATHS, NodeId, Work};
 use obelysk_coordinator::ledger::{Entry, Ledger};
-use obelysk_node::engine::WorkKind;
-use obelysk_node::identity::NodeKeyId;
+use obelysk_net::engine::WorkKind;
+use obelysk_net::identity::NodeKeyId;
 use obelysk_protocol::wire::BlobRef;
 
 #[derive(Debug, Default)]

@@ -10,7 +10,7 @@ use crate::simulator::Chance as _;
 use crate::toy::MODEL;
 use crate::toy_groups::Cheat;
 use obelysk_coordinator::core::{Input, JobId, Needs, NodeId, Work};
-use obelysk_node::engine::EngineError;
+use obelysk_net::engine::EngineError;
 use obelysk_protocol::wire::BlobRef;
 
 /// A work assignment as stored by a node.

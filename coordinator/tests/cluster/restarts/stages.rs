@@ -5,7 +5,7 @@ use super::{Bug, Event, JOB, Simulation, TOY, key_of};
 use crate::group_rules::GroupBug;
 use crate::toy::MODEL;
 use obelysk_coordinator::core::{Input, Work};
-use obelysk_node::engine::WorkKind;
+use obelysk_net::engine::WorkKind;
 use obelysk_protocol::wire::BlobRef;
 
 impl Simulation {

@@ -13,7 +13,7 @@ use obelysk_protocol::verifier::registered::Registered;
 /// work that a prover can cause a verifier who derives its key.
 pub const MAX_TOKENS: usize = 4096;
 /// The most logits with noise: the number of sampled tokens times the size of the vocabulary.
-pub const MAX_SAMPLED_LOGITS: u64 = 1 << 25;
+pub(crate) const MAX_SAMPLED_LOGITS: u64 = 1 << 25;
 /// The most tokens of a greedy statement whose groups are never divided. Dividing them would change keys that
 /// applications already trust.
 const MAX_UNDIVIDED_TOKENS: usize = 1024;

@@ -14,10 +14,9 @@ mod wrap;
 
 pub use key_list::{DEFAULT_LIST_TOKENS, KeyList};
 pub(crate) use limits::DEFAULT_MODE;
-pub use limits::{MAX_SAMPLED_LOGITS, MAX_TOKENS};
-pub use statement::{
-    DERIVATION, InvalidKey, PADDED_DERIVATION, Statement, VerificationKey, WITHDRAWN_DERIVATIONS,
-};
+pub use limits::MAX_TOKENS;
+pub(crate) use statement::WITHDRAWN_DERIVATIONS;
+pub use statement::{DERIVATION, InvalidKey, PADDED_DERIVATION, Statement, VerificationKey};
 pub use tree::{Tree, TreeStep};
 pub use wrap::{WRAP_KEY, WrappedProof};
 
@@ -34,7 +33,7 @@ use obelysk_protocol::verifier::{Rejection, Verdict, VerifyError, VerifyOptions}
 pub const FORMAT: u32 = 1;
 /// The security of a compressed proof in bits. A gate proof has more, and no key is derived for a group
 /// that has fewer.
-pub const SECURITY_BITS: f64 = 100.0;
+pub(crate) const SECURITY_BITS: f64 = 100.0;
 /// The size of the largest file. The gate proof takes less than half of it.
 const MAX_BYTES: usize = 1 << 20;
 /// The bytes before the header: the magic number, the format, the derivation and the root.

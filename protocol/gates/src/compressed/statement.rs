@@ -17,7 +17,7 @@ pub const DERIVATION: u32 = 1;
 /// available for ever: other gates need a further derivation beside it.
 pub const PADDED_DERIVATION: u32 = 2;
 /// The derivations that were found to be unsound. Their proofs are rejected under any key.
-pub const WITHDRAWN_DERIVATIONS: &[u32] = &[];
+pub(crate) const WITHDRAWN_DERIVATIONS: &[u32] = &[];
 /// The number of words in a context before its sequences.
 pub(super) const MODEL_WORDS: usize = 12;
 

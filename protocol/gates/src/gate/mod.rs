@@ -26,7 +26,7 @@ pub type Value = [u32; 4];
 const M31_BITS: u32 = 31;
 
 /// The most wires at one gate.
-pub const MAX_PORTS: usize = 10;
+pub(crate) const MAX_PORTS: usize = 10;
 
 /// Returns the wire of a word.
 pub(crate) const fn limbs(word: u32) -> Value {
@@ -62,7 +62,7 @@ pub enum Gate {
 
 impl Gate {
     /// Number of gates without those for sampling. A compressed proof and its wrap have only these.
-    pub const FROZEN: usize = 6;
+    pub(crate) const FROZEN: usize = 6;
     /// All gates, in the order of their columns.
     pub const ALL: [Self; 8] = [
         Self::MulAdd,

@@ -54,7 +54,7 @@ impl Pieces {
     }
 
     /// Requires that its pieces are bytes.
-    pub fn check_bytes(&self, row: &mut Row) {
+    pub(crate) fn check_bytes(&self, row: &mut Row) {
         for pair in self.bytes().chunks(2) {
             row.look_up(Relation::Bytes, pair);
         }

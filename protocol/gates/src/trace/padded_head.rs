@@ -215,7 +215,7 @@ pub(super) struct LengthProber<'a> {
 
 impl LengthProber<'_> {
     /// Requires that a span before the head reads neither the lengths, nor the choices, nor the number of checked rows.
-    pub fn check_unread(&self) -> Result<(), GateError> {
+    pub(crate) fn check_unread(&self) -> Result<(), GateError> {
         let blank = self.class.blank().input();
         let sibling = Class::new(self.class.rows, self.class.checked.div_ceil(2));
         let other = PublicInput {

@@ -49,7 +49,7 @@ pub(super) struct Token<'t> {
 
 impl<'t> Token<'t> {
     /// Returns a token of the first type.
-    pub const fn of_bits(bits: Vec<Traced<'t>>) -> Self {
+    pub(crate) const fn of_bits(bits: Vec<Traced<'t>>) -> Self {
         Self {
             bits,
             is_second_type: Traced::ZERO,
@@ -127,7 +127,7 @@ impl<'t> StatementWires<'t> {
     }
 
     /// Returns the output's words, as the seed absorbs them.
-    pub fn seed_words(&self) -> Vec<Word> {
+    pub(crate) fn seed_words(&self) -> Vec<Word> {
         (self.padded.as_ref()).map_or_else(|| self.output_words.clone(), PaddedWires::output_words)
     }
 

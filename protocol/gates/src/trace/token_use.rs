@@ -119,7 +119,7 @@ const UNKNOWN_USE: GateError =
     GateError::Unsupported("this model's circuits read the token ids in an unknown way");
 
 impl Prober<'_> {
-    pub fn token_use(&self) -> Result<TokenUse, GateError> {
+    pub(crate) fn token_use(&self) -> Result<TokenUse, GateError> {
         let blank = Probed::from((self.build)(vec![0; self.length])?);
         let circuit = &blank.rest;
         let last_id = self.vocab - 1;

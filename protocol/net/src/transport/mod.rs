@@ -69,7 +69,7 @@ const HEAD_START: Duration = Duration::from_secs(1);
 /// Maximum number of a host's addresses to try.
 const MAX_ADDRESSES: usize = 4;
 /// Maximum number of streams that a peer may hold open: a control stream and a few transfers.
-pub const MAX_STREAMS: u32 = 32;
+pub(crate) const MAX_STREAMS: u32 = 32;
 /// Receive window for an unauthenticated peer: enough for its first message.
 /// [`raise_limits_for_member`] lifts this limit.
 const UNAUTHENTICATED_WINDOW: u32 = 64 << 10;
@@ -178,7 +178,7 @@ pub async fn connect_alpn(
 ///
 /// # Errors
 /// As [`connect`].
-pub async fn connect_using(
+pub(crate) async fn connect_using(
     address: &CoordinatorAddress,
     identity: Option<&ClientIdentity>,
     alpn: &[&[u8]],

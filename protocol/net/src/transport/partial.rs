@@ -424,7 +424,7 @@ impl PartialBlob {
 
     /// Returns whether the outline, which is needed to verify chunks, is still missing.
     #[must_use]
-    pub const fn needs_outline(&self) -> bool {
+    pub(crate) const fn needs_outline(&self) -> bool {
         self.outline.is_none()
     }
 
@@ -468,7 +468,7 @@ impl PartialBlob {
     ///
     /// # Errors
     /// [`TransportError::BlobDamaged`] if it does not match this blob, or [`TransportError::Disk`].
-    pub fn set_outline(&mut self, outline_bytes: &[u8]) -> Result<(), TransportError> {
+    pub(crate) fn set_outline(&mut self, outline_bytes: &[u8]) -> Result<(), TransportError> {
         self.outline =
             Some(Outline::read(self.blob, outline_bytes).map_err(|_| TransportError::BlobDamaged)?);
         if let Body::File(file) = &self.body

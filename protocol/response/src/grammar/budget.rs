@@ -5,7 +5,7 @@ use super::{GrammarError, Result};
 /// The steps that compiling may take. A step allocates about 12 bytes at most.
 const MAX_COMPILE_STEPS: usize = 1 << 23;
 /// The steps that one token may take.
-pub const MAX_MATCH_STEPS: usize = 1 << 22;
+pub(crate) const MAX_MATCH_STEPS: usize = 1 << 22;
 /// The steps that a token may take on average.
 const STEPS_PER_TOKEN: usize = 1 << 19;
 
@@ -16,14 +16,14 @@ pub struct Budget {
 }
 
 impl Budget {
-    pub const fn for_compiling() -> Self {
+    pub(crate) const fn for_compiling() -> Self {
         Self {
             steps: MAX_COMPILE_STEPS,
             error: GrammarError::TooLarge,
         }
     }
 
-    pub const fn for_matching() -> Self {
+    pub(crate) const fn for_matching() -> Self {
         Self {
             steps: MAX_MATCH_STEPS,
             error: GrammarError::TooAmbiguous,
@@ -31,7 +31,7 @@ impl Budget {
     }
 
     /// Grants the steps of another token.
-    pub fn refill(&mut self) {
+    pub(crate) fn refill(&mut self) {
         self.steps = MAX_MATCH_STEPS.min(self.steps + STEPS_PER_TOKEN);
     }
 
@@ -42,7 +42,7 @@ impl Budget {
     }
 
     /// Spends a product, with the same result for every width of `usize`.
-    pub fn spend_each(&mut self, count: usize, steps: usize) -> Result<()> {
+    pub(crate) fn spend_each(&mut self, count: usize, steps: usize) -> Result<()> {
         self.spend(count.saturating_mul(steps))
     }
 }

@@ -54,7 +54,7 @@ impl Decimal {
     }
 
     /// Returns a whole double below 2^64 exactly, and else the shortest decimal that rounds to it.
-    pub fn from_double(double: f64) -> Option<Self> {
+    pub(crate) fn from_double(double: f64) -> Option<Self> {
         if double.fract() == 0.0 && double.abs() < u64::MAX as f64 {
             return Some(Self::new(double as i128, 0));
         }
@@ -77,7 +77,7 @@ impl Decimal {
         ))
     }
 
-    pub fn to_double(self) -> Option<f64> {
+    pub(crate) fn to_double(self) -> Option<f64> {
         format!("{}e{}", self.digits, self.exponent).parse().ok()
     }
 
@@ -129,7 +129,7 @@ impl Decimal {
     }
 
     /// Returns the least common multiple of two positive numbers, if its digits fit 64 bits.
-    pub fn common_multiple(self, other: Self) -> Option<Self> {
+    pub(crate) fn common_multiple(self, other: Self) -> Option<Self> {
         // Every common multiple ends at the larger exponent or before it.
         let scale = self.exponent.max(other.exponent);
         let a = self.period(scale)?;
@@ -152,7 +152,7 @@ impl Decimal {
     }
 
     /// Returns the texts with an exponent that Python, JavaScript and Rust would print, if any.
-    pub fn scientific_texts(self) -> Vec<String> {
+    pub(crate) fn scientific_texts(self) -> Vec<String> {
         let power = self.magnitude() - 1;
         if (-4..16).contains(&power) {
             return Vec::new();

@@ -24,7 +24,7 @@ pub struct Bound {
 }
 
 impl Bound {
-    pub const fn inclusive(value: Decimal) -> Self {
+    pub(crate) const fn inclusive(value: Decimal) -> Self {
         Self {
             value,
             is_exclusive: false,

@@ -24,14 +24,14 @@ impl Default for Count {
 }
 
 impl Count {
-    pub const fn at_least(min: u32) -> Self {
+    pub(crate) const fn at_least(min: u32) -> Self {
         Self {
             min,
             max: UNLIMITED,
         }
     }
 
-    pub const fn at_most(max: u32) -> Self {
+    pub(crate) const fn at_most(max: u32) -> Self {
         Self { min: 0, max }
     }
 

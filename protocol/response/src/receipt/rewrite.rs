@@ -48,7 +48,7 @@ impl<'a> Rewriter<'a> {
 
     /// Returns the answers of a response that should have `count`. `body` is the request as it was
     /// sent.
-    pub fn read_answers(
+    pub(crate) fn read_answers(
         &mut self,
         body: &Value,
         request: Option<&Request>,

@@ -42,7 +42,7 @@ impl FreeBytes {
     }
 
     /// Counts a key or a text, and returns whether it is harmless and within the limits.
-    pub fn admit_text(&mut self, text: &str) -> bool {
+    pub(crate) fn admit_text(&mut self, text: &str) -> bool {
         if self.request_texts.contains(text) {
             return true;
         }
@@ -56,7 +56,7 @@ impl FreeBytes {
     }
 
     /// Like [`Self::admit_text`], for all of a value. The parser bounds its depth.
-    pub fn admit_value(&mut self, value: &Value) -> bool {
+    pub(crate) fn admit_value(&mut self, value: &Value) -> bool {
         match value {
             Value::String(text) => self.admit_text(text),
             // Their number counts too, or a list could spell anything with a few texts.

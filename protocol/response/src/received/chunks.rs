@@ -178,7 +178,7 @@ fn add_field(owner: &mut Value, name: &str, piece: &Value) -> Result<(), Mismatc
 
 /// Shortens a proved choice to the part that an unfinished stream has delivered, if that part is
 /// its beginning.
-pub fn cut_to_received(proved: &mut Value, received: &Value) {
+pub(crate) fn cut_to_received(proved: &mut Value, received: &Value) {
     for (name, proved) in proved.as_object_mut().into_iter().flatten() {
         let received = &received[name];
         let is_joined = JOINED_FIELDS.contains(&name.as_str());

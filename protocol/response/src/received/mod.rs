@@ -130,13 +130,13 @@ impl Received {
     }
 
     /// Whether no client can have added fields to it.
-    pub const fn is_from_server(&self) -> bool {
+    pub(crate) const fn is_from_server(&self) -> bool {
         self.is_raw || self.is_event_stream
     }
 
     /// Checks that the response has the form that its request asks for. A client that expects
     /// events finds none in JSON, and one that expects base64 takes a list of numbers for bytes.
-    pub fn check_form(&self, form: Form, warnings: &mut Warnings) -> Result<(), Mismatch> {
+    pub(crate) fn check_form(&self, form: Form, warnings: &mut Warnings) -> Result<(), Mismatch> {
         let embedding = &self.json["data"][0]["embedding"];
         if form.is_streamed && self.json.is_object() {
             note_conversion(self.is_raw, "it is not the requested stream", warnings)?;
@@ -172,14 +172,14 @@ impl Received {
     }
 
     /// Returns the model id that the server claims.
-    pub fn claimed_model(&self) -> Option<[u8; 32]> {
+    pub(crate) fn claimed_model(&self) -> Option<[u8; 32]> {
         let mut id = [0; 32];
         let digits = self.last()["obelysk"]["model_id"].as_str()?;
         hex::decode_to_slice(digits, &mut id).ok().map(|()| id)
     }
 
     /// Joins a chat or text completion with this many choices.
-    pub fn join_chunks(&self, choice_count: usize) -> Result<Joined, Mismatch> {
+    pub(crate) fn join_chunks(&self, choice_count: usize) -> Result<Joined, Mismatch> {
         let Some(mut chunks) = self.json.as_array().cloned() else {
             return Ok(self.whole());
         };
@@ -199,7 +199,7 @@ impl Received {
     }
 
     /// Joins a response of an API that is translated.
-    pub fn join_events(&self, api: Api) -> Result<Joined, Mismatch> {
+    pub(crate) fn join_events(&self, api: Api) -> Result<Joined, Mismatch> {
         match self.json.as_array() {
             None => Ok(self.whole()),
             Some(events) if api == Api::Messages => anthropic::join(events),

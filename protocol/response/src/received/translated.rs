@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 impl Comparison {
     /// Compares a response, and the events from which it was joined, with the translation of a chat
     /// completion of this level.
-    pub fn compare_translated(
+    pub(crate) fn compare_translated(
         &mut self,
         translation: &Translation,
         received: &Value,
@@ -176,7 +176,7 @@ fn split_like(
 }
 
 /// Joins the deltas of one type of event of the Responses API.
-pub fn delta_text(events: &[Value], event_type: &str) -> String {
+pub(crate) fn delta_text(events: &[Value], event_type: &str) -> String {
     let events = events.iter().filter(|event| event["type"] == event_type);
     events.filter_map(|event| event["delta"].as_str()).collect()
 }

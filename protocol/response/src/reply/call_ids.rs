@@ -51,7 +51,7 @@ impl CallIds {
         ids
     }
 
-    pub const fn set_choice(&mut self, choice: usize, sampling: Option<Sampling>) {
+    pub(crate) const fn set_choice(&mut self, choice: usize, sampling: Option<Sampling>) {
         self.choice = choice;
         self.sampling = sampling;
     }

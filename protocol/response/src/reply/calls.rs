@@ -9,7 +9,7 @@ use super::tools::{ArgumentReader, CallRules, is_json_object};
 
 /// The calls of one answer.
 #[derive(Default)]
-pub struct CallWriter {
+pub(crate) struct CallWriter {
     pub rules: CallRules,
     /// The announced call whose arguments are being read.
     open: Option<(ToolCall, ArgumentReader)>,
@@ -20,7 +20,7 @@ pub struct CallWriter {
 }
 
 impl CallWriter {
-    pub fn new(rules: CallRules) -> Self {
+    pub(crate) fn new(rules: CallRules) -> Self {
         Self {
             rules,
             ..Self::default()
@@ -28,7 +28,7 @@ impl CallWriter {
     }
 
     /// Returns where the next text goes: to `field` of the reply, unless it follows a call.
-    pub fn text<'a>(&'a mut self, field: &'a mut String) -> &'a mut String {
+    pub(crate) fn text<'a>(&'a mut self, field: &'a mut String) -> &'a mut String {
         if self.has_calls && self.rules.streams_arguments() {
             &mut self.trailing_text
         } else {
@@ -36,21 +36,21 @@ impl CallWriter {
         }
     }
 
-    pub fn trailing_text(&self) -> &str {
+    pub(crate) fn trailing_text(&self) -> &str {
         &self.trailing_text
     }
 
     /// Whether an announced call was cut off, or violates the schema of a strict tool.
-    pub const fn has_broken_call(&self) -> bool {
+    pub(crate) const fn has_broken_call(&self) -> bool {
         self.has_broken_call
     }
 
-    pub const fn is_open(&self) -> bool {
+    pub(crate) const fn is_open(&self) -> bool {
         self.open.is_some()
     }
 
     /// Adds whole calls if the rules allow them, and returns whether they do.
-    pub fn admit(&mut self, calls: Vec<ToolCall>, reply: &mut Reply) -> bool {
+    pub(crate) fn admit(&mut self, calls: Vec<ToolCall>, reply: &mut Reply) -> bool {
         let is_allowed = self.rules.admit(&calls);
         if is_allowed {
             reply.calls.extend(calls);
@@ -60,7 +60,7 @@ impl CallWriter {
     }
 
     /// Adds a call without arguments, which the rules must [allow](CallRules::may_announce).
-    pub fn announce(&mut self, name: &str, reader: ArgumentReader, reply: &mut Reply) {
+    pub(crate) fn announce(&mut self, name: &str, reader: ArgumentReader, reply: &mut Reply) {
         self.rules.count_call();
         self.has_calls = true;
         let call = ToolCall::new(name, "");
@@ -70,7 +70,7 @@ impl CallWriter {
 
     /// Moves the open call's arguments from `rest` to `reply`. The call ends with them, or with the
     /// last text.
-    pub fn read_arguments(&mut self, rest: &mut &str, is_last: bool, reply: &mut Reply) {
+    pub(crate) fn read_arguments(&mut self, rest: &mut &str, is_last: bool, reply: &mut Reply) {
         let Some((call, reader)) = &mut self.open else {
             return;
         };

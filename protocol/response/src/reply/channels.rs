@@ -17,10 +17,10 @@ pub const MESSAGE: &str = "<|message|>";
 const START: &str = "<|start|>";
 const RECIPIENT: &str = "to=";
 /// The markers that end a message.
-pub const ENDS: [&str; 4] = ["<|end|>", "<|call|>", "<|return|>", START];
+pub(crate) const ENDS: [&str; 4] = ["<|end|>", "<|call|>", "<|return|>", START];
 
 /// Whether a model with this tokenizer writes channels.
-pub fn are_used(tokenizer: &dyn Tokenize) -> bool {
+pub(crate) fn are_used(tokenizer: &dyn Tokenize) -> bool {
     [CHANNEL, MESSAGE].iter().all(|marker| {
         let ids = tokenizer.to_ids(marker, false).unwrap_or_default();
         ids.len() == 1 && tokenizer.to_text(&ids, true).as_deref() == Some(marker)
@@ -28,17 +28,17 @@ pub fn are_used(tokenizer: &dyn Tokenize) -> bool {
 }
 
 /// Whether the parser needs to see the special token with this name.
-pub fn is_marker(name: &str) -> bool {
+pub(crate) fn is_marker(name: &str) -> bool {
     [CHANNEL, MESSAGE, "<|constrain|>"].contains(&name) || ENDS.contains(&name)
 }
 
 /// Returns the header of the final answer.
-pub fn final_prefix() -> String {
+pub(crate) fn final_prefix() -> String {
     format!("{CHANNEL}final{MESSAGE}")
 }
 
 /// Returns the beginning of a call of the tool `name`, or of any tool.
-pub fn call_prefix(name: Option<&str>) -> String {
+pub(crate) fn call_prefix(name: Option<&str>) -> String {
     let rest = name.map(|name| format!(".{name} <|constrain|>json{MESSAGE}"));
     format!(
         "{CHANNEL}commentary {RECIPIENT}functions{}",
@@ -62,7 +62,7 @@ enum State {
 
 /// Parses one answer.
 #[derive(Default)]
-pub struct ChannelParser {
+pub(crate) struct ChannelParser {
     pub calls: CallWriter,
     /// Whether the final message is JSON, in whose strings markers mean nothing.
     is_structured: bool,
@@ -78,7 +78,7 @@ pub struct ChannelParser {
 
 impl ChannelParser {
     /// Starts an answer.
-    pub fn new(rules: CallRules, is_structured: bool) -> Self {
+    pub(crate) fn new(rules: CallRules, is_structured: bool) -> Self {
         Self {
             calls: CallWriter::new(rules),
             is_structured,
@@ -88,7 +88,7 @@ impl ChannelParser {
 
     /// Moves what is certain from `rest` to `reply`. Of the last text, that is everything but an
     /// unfinished header.
-    pub fn read(&mut self, rest: &mut &str, is_last: bool, reply: &mut Reply) {
+    pub(crate) fn read(&mut self, rest: &mut &str, is_last: bool, reply: &mut Reply) {
         while let Some(next) = self.advance(rest, is_last, reply) {
             if matches!(next, State::Final) {
                 self.has_final = true;
@@ -199,7 +199,7 @@ impl ChannelParser {
 }
 
 /// Returns the name of the function that the message with this header calls.
-pub fn called_function(header: &str) -> Option<&str> {
+pub(crate) fn called_function(header: &str) -> Option<&str> {
     let may_call = !["analysis", "final"].contains(&word_after(header, CHANNEL));
     let name = word_after(header, RECIPIENT).strip_prefix("functions.");
     name.filter(|_| may_call)

@@ -75,7 +75,7 @@ impl ControlTokens<'_> {
     }
 
     /// Puts `mark` into each of them in the messages, the tools and the [`TEXT_VARIABLES`].
-    pub fn mark_all(self, conversation: &mut Conversation, mark: &str) {
+    pub(crate) fn mark_all(self, conversation: &mut Conversation, mark: &str) {
         let marker = |author| Marker {
             tokens: self,
             author,

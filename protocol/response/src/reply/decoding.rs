@@ -138,7 +138,7 @@ pub fn options_json(decoding: &Decoding) -> Vec<(&'static str, Value)> {
 
 /// Returns a decoding's options and its bias as the fields of a request.
 #[must_use]
-pub fn parameters_json(decoding: &Decoding) -> Vec<(&'static str, Value)> {
+pub(crate) fn parameters_json(decoding: &Decoding) -> Vec<(&'static str, Value)> {
     let entry = |(id, bias): (u32, f64)| (id.to_string(), json!(bias));
     let biases: Map<String, Value> = decoding.logit_bias().map(entry).collect();
     let mut fields = options_json(decoding);

@@ -51,7 +51,7 @@ pub struct EncoderAnswer {
 /// An item of a reranker's `results`.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct RankedDocument {
+pub(crate) struct RankedDocument {
     index: usize,
     document: Value,
     relevance_score: f32,
@@ -106,7 +106,7 @@ impl EncoderTask {
 
     /// Returns the id of a response whose first proof has these digits. Embeddings have none.
     #[must_use]
-    pub fn response_id(self, digits: &str) -> Option<String> {
+    pub(crate) fn response_id(self, digits: &str) -> Option<String> {
         match self {
             Self::Embed => None,
             Self::Classify => Some(format!("classify-{digits}")),
@@ -226,7 +226,7 @@ impl From<Vec<f32>> for EncoderAnswer {
 
 /// Returns a reranker's `results`, given the score of every document of the request.
 #[must_use]
-pub fn rank_documents(request: &Request, scores: &[f32]) -> Vec<RankedDocument> {
+pub(crate) fn rank_documents(request: &Request, scores: &[f32]) -> Vec<RankedDocument> {
     let scored = request.prompts.iter().zip(scores).enumerate();
     let mut results: Vec<_> = scored
         .map(|(index, ((_, original), score))| RankedDocument {

@@ -12,16 +12,16 @@ use std::collections::BTreeMap;
 const ATTACHED: &str = "exact_parameters";
 
 /// The fields of vLLM and llama.cpp that may have a schema.
-pub const VLLM_SCHEMAS: [&str; 3] = ["structured_outputs", "guided_json", "json_schema"];
+pub(crate) const VLLM_SCHEMAS: [&str; 3] = ["structured_outputs", "guided_json", "json_schema"];
 
 /// The fields of a request that may have schemas.
-pub struct ExactSchemas {
+pub(crate) struct ExactSchemas {
     fields: BTreeMap<String, Value>,
     pub written_tools: WrittenTools,
 }
 
 /// Attaches the exact form of a translated tool's schema, which the client wrote as `text`.
-pub fn attach_exact_schema(tool: &mut Value, text: &str) {
+pub(crate) fn attach_exact_schema(tool: &mut Value, text: &str) {
     if let Ok(schema) = parse_exactly(text)
         && schema != tool["function"]["parameters"]
     {
@@ -30,7 +30,7 @@ pub fn attach_exact_schema(tool: &mut Value, text: &str) {
 }
 
 impl ExactSchemas {
-    pub fn read(body: &[u8]) -> Self {
+    pub(crate) fn read(body: &[u8]) -> Self {
         let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(body).unwrap_or_default();
         let read = |name: &str| Some((name.into(), parse_exactly(fields.get(name)?.get()).ok()?));
         let names = [
@@ -49,12 +49,12 @@ impl ExactSchemas {
     }
 
     /// Takes the exact form of a field that was read as `value`.
-    pub fn field(&mut self, name: &str, value: Value) -> Value {
+    pub(crate) fn field(&mut self, name: &str, value: Value) -> Value {
         self.fields.remove(name).unwrap_or(value)
     }
 
     /// Gives the definitions of the tools that were `sent` their exact schemas.
-    pub fn restore_parameters(&mut self, sent: &[Value], definitions: &mut [Value]) {
+    pub(crate) fn restore_parameters(&mut self, sent: &[Value], definitions: &mut [Value]) {
         let exact = self.field("tools", Value::Null);
         for (index, (tool, definition)) in sent.iter().zip(definitions).enumerate() {
             let schema = &exact[index]["function"]["parameters"];

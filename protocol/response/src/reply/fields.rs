@@ -83,7 +83,7 @@ impl Fields {
     ///
     /// # Errors
     /// As [`Self::read`], for the remaining parameters.
-    pub fn read_leniently(body: &[u8]) -> Result<Self, RequestError> {
+    pub(crate) fn read_leniently(body: &[u8]) -> Result<Self, RequestError> {
         Self::parse(body)?.skip_unusable(&[]).checked()
     }
 
@@ -281,7 +281,11 @@ impl Fields {
     /// Consumes `temperature` and `seed`, if the temperature suits fixed-point logits with
     /// `fraction_bits` fraction bits. Otherwise consumes nothing and returns `None`, for greedy
     /// decoding. `random_seed` applies if the request has no seed.
-    pub fn take_sampling(&mut self, fraction_bits: u8, random_seed: u64) -> Option<Sampling> {
+    pub(crate) fn take_sampling(
+        &mut self,
+        fraction_bits: u8,
+        random_seed: u64,
+    ) -> Option<Sampling> {
         let number = |name: &str| self.values.get(name).and_then(Value::as_f64);
         if self.asks_for_greedy() {
             return None;
@@ -333,7 +337,7 @@ impl Fields {
     ///
     /// # Errors
     /// One of them is malformed or comes without the other, or the request also has a `seed`.
-    pub fn take_seed_source(&mut self, has_seed: bool) -> Result<SeedSource, RequestError> {
+    pub(crate) fn take_seed_source(&mut self, has_seed: bool) -> Result<SeedSource, RequestError> {
         let key = self.take::<String>("seed_key", "a string")?;
         let nonce = self.take::<String>("seed_nonce", "a string")?;
         let invalid = |name: &str, error: SeedError| {

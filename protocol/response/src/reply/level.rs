@@ -63,56 +63,56 @@ impl VerifierLevel {
 
     /// Whether all options of a decoding and all constraints are obeyed, also together.
     #[must_use]
-    pub fn composes_options(self) -> bool {
+    pub(crate) fn composes_options(self) -> bool {
         self >= Self::V0_2_2
     }
 
     /// Whether a request without a temperature gets the server's default sampling.
     #[must_use]
-    pub fn has_default_sampling(self) -> bool {
+    pub(crate) fn has_default_sampling(self) -> bool {
         self >= Self::V0_2_2
     }
 
     /// Whether a prompt has the bytes of earlier calls' arguments, and the keys of tools' schemas in
     /// the request's order.
     #[must_use]
-    pub fn keeps_written_json(self) -> bool {
+    pub(crate) fn keeps_written_json(self) -> bool {
         self >= Self::V0_2_2
     }
 
     /// Whether a call's id derives from the answer, instead of from the response's id.
     #[must_use]
-    pub fn derives_call_ids(self) -> bool {
+    pub(crate) fn derives_call_ids(self) -> bool {
         self >= Self::V0_2_2
     }
 
     /// Whether a call begins with its name, so that its arguments can be sent as they are written.
     #[must_use]
-    pub fn streams_arguments(self) -> bool {
+    pub(crate) fn streams_arguments(self) -> bool {
         self >= Self::V0_2_2
     }
 
     /// Whether a chat's choice names the stop sequence that ended it.
     #[must_use]
-    pub fn names_stop_sequence(self) -> bool {
+    pub(crate) fn names_stop_sequence(self) -> bool {
         self >= Self::V0_2_2
     }
 
     /// Whether `reasoning_effort` reaches the chat template, also as the other APIs state it.
     #[must_use]
-    pub fn obeys_reasoning(self) -> bool {
+    pub(crate) fn obeys_reasoning(self) -> bool {
         self >= Self::V0_2_2
     }
 
     /// Whether a prompt has every message, with control tokens as text, or the request is refused.
     #[must_use]
-    pub fn keeps_whole_request(self) -> bool {
+    pub(crate) fn keeps_whole_request(self) -> bool {
         self >= Self::V0_2_2
     }
 
     /// Whether a response has the same empty texts and lists from every server.
     #[must_use]
-    pub fn has_exact_form(self) -> bool {
+    pub(crate) fn has_exact_form(self) -> bool {
         self >= Self::V0_2_2
     }
 

@@ -10,7 +10,7 @@ pub struct Section<'a> {
 
 /// Removes the text up to and including the first marker from `rest`. Unless the text is the last,
 /// an ending that could become a marker stays.
-pub fn take_section<'a>(
+pub(crate) fn take_section<'a>(
     rest: &mut &'a str,
     markers: &[&'static str],
     is_last: bool,
@@ -31,7 +31,7 @@ pub fn take_section<'a>(
 
 /// Joins streamed blocks by newlines, without the white space around each.
 #[derive(Default)]
-pub struct Trimmer {
+pub(crate) struct Trimmer {
     /// Whether the current block has more than white space.
     is_inside: bool,
     /// The white space that is written if more text follows.
@@ -40,7 +40,7 @@ pub struct Trimmer {
 
 impl Trimmer {
     /// Starts in the middle of a block's text.
-    pub fn inside() -> Self {
+    pub(crate) fn inside() -> Self {
         Self {
             is_inside: true,
             pending: String::new(),
@@ -48,7 +48,7 @@ impl Trimmer {
     }
 
     /// Appends a section to `output`. Its marker ends the block.
-    pub fn write(&mut self, section: &Section<'_>, output: &mut String) {
+    pub(crate) fn write(&mut self, section: &Section<'_>, output: &mut String) {
         for letter in section.text.chars() {
             if !letter.is_whitespace() {
                 output.extend(self.pending.drain(..).chain([letter]));

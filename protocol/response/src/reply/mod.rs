@@ -51,12 +51,11 @@ pub use anthropic::MESSAGE_PREFIX;
 pub use api::Api;
 pub use call_ids::call_id;
 pub use decoder::{ReplyDecoder, ReplyFormat, Step};
-pub use decoding::{AnswerDecoding, options_json, parameters_json, with_earlier_top_k};
+pub use decoding::{AnswerDecoding, options_json, with_earlier_top_k};
 pub use default_sampling::{DefaultSampling, DefaultSamplingError};
 pub use dialect::Dialect;
 pub use encoders::{
-    EncoderAnswer, EncoderOptions, EncoderResponse, EncoderTask, RankedDocument, is_truncation,
-    max_pair_tokens, rank_documents,
+    EncoderAnswer, EncoderOptions, EncoderResponse, EncoderTask, is_truncation, max_pair_tokens,
 };
 pub use error::RequestError;
 pub use fields::{Fields, Kind, MAX_BODY_BYTES, SeedSource, TokenOptions};

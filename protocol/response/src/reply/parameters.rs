@@ -380,7 +380,7 @@ impl Parameter {
 
     /// Whether a server before release 0.3.0 answers without the parameter, because it cannot use
     /// this value.
-    pub fn is_skipped(&self, value: &mut Value) -> bool {
+    pub(crate) fn is_skipped(&self, value: &mut Value) -> bool {
         match self.fallback {
             _ if self.is_essential => false,
             Fallback::Refuse(_) => !self.is_neutral(value),

@@ -58,7 +58,7 @@ impl Chat {
 
 /// Whether a model may reason before it answers in JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Preamble {
+pub(crate) enum Preamble {
     /// The prompt makes it skip its reasoning.
     Skipped,
     /// It may, if its tokens or its prompt show that it is a model that reasons.

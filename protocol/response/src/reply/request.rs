@@ -462,7 +462,7 @@ fn parse_max_tokens(kind: Kind, fields: &mut Fields) -> Result<Option<usize>, Re
 ///
 /// # Errors
 /// The field is missing or invalid.
-pub fn parse_prompts(
+pub(crate) fn parse_prompts(
     name: &str,
     fields: &mut Fields,
 ) -> Result<Vec<(Prompt, Value)>, RequestError> {

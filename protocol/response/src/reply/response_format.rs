@@ -15,7 +15,7 @@ pub const NAME: &str = "response_format";
 const STRUCTURED_OUTPUTS: &str = "structured_outputs";
 /// The parameters of vLLM and llama.cpp that constrain the content. Where a level ignores them, they
 /// must be removed before anything here reads the fields.
-pub const VLLM_PARAMETERS: [&str; 7] = [
+pub(crate) const VLLM_PARAMETERS: [&str; 7] = [
     STRUCTURED_OUTPUTS,
     "guided_json",
     "guided_choice",
@@ -31,12 +31,12 @@ const FIXED_SPACE: &str = "remove it. JSON may have one space after `:` and `,`,
 const CLOSE_OBJECTS: &str = "set `additionalProperties` to false in the schema";
 
 /// Whether the request constrains its content.
-pub fn is_structured(fields: &Fields) -> bool {
+pub(crate) fn is_structured(fields: &Fields) -> bool {
     has_format(fields) || has_vllm_constraint(fields)
 }
 
 /// Whether `response_format` asks for another format than text.
-pub fn has_format(fields: &Fields) -> bool {
+pub(crate) fn has_format(fields: &Fields) -> bool {
     fields
         .get(NAME)
         .is_some_and(|format| format["type"] != "text")
@@ -75,12 +75,12 @@ fn vllm_names(fields: &Fields) -> impl Iterator<Item = &'static str> {
 }
 
 /// Whether the request has one of the [`VLLM_PARAMETERS`].
-pub fn has_vllm_constraint(fields: &Fields) -> bool {
+pub(crate) fn has_vllm_constraint(fields: &Fields) -> bool {
     vllm_names(fields).next().is_some()
 }
 
 /// Gives the schemas in the [`VLLM_PARAMETERS`] their correctly rounded numbers.
-pub fn restore_vllm_numbers(fields: &mut Fields) {
+pub(crate) fn restore_vllm_numbers(fields: &mut Fields) {
     for name in VLLM_SCHEMAS {
         if let Some(value) = fields.get(name).cloned() {
             let exact = fields.schemas.field(name, value);
@@ -90,7 +90,7 @@ pub fn restore_vllm_numbers(fields: &mut Fields) {
 }
 
 /// Like [`take`], for a request that [has one of those](has_vllm_constraint).
-pub fn take_vllm(fields: &mut Fields) -> Result<Constraint, RequestError> {
+pub(crate) fn take_vllm(fields: &mut Fields) -> Result<Constraint, RequestError> {
     restore_vllm_numbers(fields);
     let mut names: Vec<&str> = vllm_names(fields).collect();
     names.extend(has_format(fields).then_some(NAME));

@@ -25,7 +25,7 @@ pub struct TagSyntax {
 
 impl TagSyntax {
     /// Whether the parser needs to see the special token with this name.
-    pub fn is_marker(&self, name: &str) -> bool {
+    pub(crate) fn is_marker(&self, name: &str) -> bool {
         Block::TAGGED
             .iter()
             .any(|tags| tags.opening().starts_with(name) || tags.closing() == name)
@@ -36,7 +36,7 @@ impl TagSyntax {
 }
 
 /// Parses one answer.
-pub struct TagParser {
+pub(crate) struct TagParser {
     notation: Option<&'static Notation>,
     pub calls: CallWriter,
     /// Until the end of an announced call is read, whether it began with a tag.
@@ -53,7 +53,7 @@ pub struct TagParser {
 
 impl TagParser {
     /// Starts an answer.
-    pub fn new(syntax: &TagSyntax, rules: CallRules, is_structured: bool) -> Self {
+    pub(crate) fn new(syntax: &TagSyntax, rules: CallRules, is_structured: bool) -> Self {
         Self {
             notation: syntax.notation,
             calls: CallWriter::new(rules),
@@ -72,7 +72,7 @@ impl TagParser {
     }
 
     /// Moves what is certain from `rest` to `reply`. Of the last text, that is everything.
-    pub fn read(&mut self, rest: &mut &str, is_last: bool, reply: &mut Reply) {
+    pub(crate) fn read(&mut self, rest: &mut &str, is_last: bool, reply: &mut Reply) {
         loop {
             if !self.finish_call(rest, is_last, reply) {
                 return;

@@ -25,7 +25,7 @@ pub fn decode_as_served(tokenizer: &dyn Tokenize, prompt: &[u32], ids: &[u32]) -
 }
 
 /// Returns the name of a token, if it is special.
-pub fn special_name(tokenizer: &dyn Tokenize, id: u32) -> Option<String> {
+pub(crate) fn special_name(tokenizer: &dyn Tokenize, id: u32) -> Option<String> {
     tokenizer.to_text(&[id], false).filter(String::is_empty)?;
     tokenizer
         .to_text(&[id], true)
@@ -33,7 +33,7 @@ pub fn special_name(tokenizer: &dyn Tokenize, id: u32) -> Option<String> {
 }
 
 /// Decodes a completion one token at a time.
-pub struct Detokeniser {
+pub(crate) struct Detokeniser {
     /// The prompt's last tokens, then the completion's.
     ids: Vec<u32>,
     /// Index in `ids` at which the decoded window starts.
@@ -44,7 +44,7 @@ pub struct Detokeniser {
 
 impl Detokeniser {
     /// Starts decoding after a prompt.
-    pub fn new(prompt: &[u32]) -> Self {
+    pub(crate) fn new(prompt: &[u32]) -> Self {
         let ids = prompt[prompt.len().saturating_sub(CONTEXT_TOKENS)..].to_vec();
         Self {
             window_start: 0,
@@ -54,7 +54,7 @@ impl Detokeniser {
     }
 
     /// Adds a token and returns the text that it completes, which may be empty.
-    pub fn push(&mut self, tokenizer: &dyn Tokenize, id: u32) -> String {
+    pub(crate) fn push(&mut self, tokenizer: &dyn Tokenize, id: u32) -> String {
         self.ids.push(id);
         let text = self.pending_text(tokenizer);
         if text.is_empty() || text.ends_with(char::REPLACEMENT_CHARACTER) {
@@ -66,7 +66,7 @@ impl Detokeniser {
     }
 
     /// Returns the buffered text, even if it ends in a partial character.
-    pub fn flush(&mut self, tokenizer: &dyn Tokenize) -> String {
+    pub(crate) fn flush(&mut self, tokenizer: &dyn Tokenize) -> String {
         let text = self.pending_text(tokenizer);
         self.window_start = self.emitted_tokens;
         self.emitted_tokens = self.ids.len();
@@ -88,7 +88,7 @@ impl Detokeniser {
 
 /// Finds stop sequences in streamed text. A stop sequence may name a special token in full, and
 /// special tokens that it does not name do not interrupt it.
-pub struct StopMatcher {
+pub(crate) struct StopMatcher {
     stops: Vec<String>,
     buffer: Vec<Symbol>,
     /// The position in `stops` of the one that was found.
@@ -97,7 +97,7 @@ pub struct StopMatcher {
 
 impl StopMatcher {
     /// Creates a matcher.
-    pub fn new(stops: &[String]) -> Self {
+    pub(crate) fn new(stops: &[String]) -> Self {
         Self {
             stops: stops.to_vec(),
             buffer: Vec::new(),
@@ -106,17 +106,17 @@ impl StopMatcher {
     }
 
     /// Whether a stop sequence was found.
-    pub const fn has_matched(&self) -> bool {
+    pub(crate) const fn has_matched(&self) -> bool {
         self.matched.is_some()
     }
 
     /// Returns the stop sequence that was found. Of several, it is the one that begins first.
-    pub fn matched(&self) -> Option<&str> {
+    pub(crate) fn matched(&self) -> Option<&str> {
         Some(self.stops.get(self.matched?)?)
     }
 
     /// Adds symbols, and returns those that certainly precede every stop sequence.
-    pub fn push(&mut self, symbols: impl Iterator<Item = Symbol>) -> Vec<Symbol> {
+    pub(crate) fn push(&mut self, symbols: impl Iterator<Item = Symbol>) -> Vec<Symbol> {
         if self.has_matched() {
             return Vec::new();
         }
@@ -147,7 +147,7 @@ impl StopMatcher {
     }
 
     /// Returns the buffered symbols of an answer that ended without a stop sequence.
-    pub fn flush(&mut self) -> Vec<Symbol> {
+    pub(crate) fn flush(&mut self) -> Vec<Symbol> {
         std::mem::take(&mut self.buffer)
     }
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 /// The special token with which Llama 3 may announce a call.
-pub const PYTHON_TAG: &str = "<|python_tag|>";
+pub(crate) const PYTHON_TAG: &str = "<|python_tag|>";
 
 /// A notation of calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,7 +76,7 @@ impl CallFormat {
     }
 
     /// Returns the usual key of the arguments, if a call is a JSON object.
-    pub const fn arguments_key(self) -> Option<&'static str> {
+    pub(crate) const fn arguments_key(self) -> Option<&'static str> {
         match self {
             Self::TaggedJson | Self::MistralList | Self::GraniteList => Some("arguments"),
             Self::BareJson => Some("parameters"),
@@ -183,7 +183,7 @@ impl CallFormat {
 }
 
 /// Returns a tool's schema as one that only objects satisfy.
-pub fn object_schema(mut schema: Value) -> Option<Value> {
+pub(crate) fn object_schema(mut schema: Value) -> Option<Value> {
     if schema.get("type").is_none() && !can_narrow_root(&schema) {
         return None;
     }
@@ -192,7 +192,7 @@ pub fn object_schema(mut schema: Value) -> Option<Value> {
 }
 
 /// Returns what follows the channel and the recipient of a message of gpt-oss that has JSON.
-pub fn end_of_header(markers: Markers<'_>) -> Expression {
+pub(crate) fn end_of_header(markers: Markers<'_>) -> Expression {
     let constrain = sequence([optional(text(" ")), markers.of("<|constrain|>")]);
     let kind = sequence([choice([text(" "), constrain]), text("json")]);
     sequence([optional(kind), markers.of("<|message|>")])

@@ -27,7 +27,7 @@ pub struct Reasoning {
 
 impl Block {
     /// The blocks that stand between tags in a text, in the order in which they are tried.
-    pub const TAGGED: [Self; 3] = [Self::Think, Self::Mistral, Self::Gemma];
+    pub(crate) const TAGGED: [Self; 3] = [Self::Think, Self::Mistral, Self::Gemma];
 
     pub const fn opening(self) -> &'static str {
         match self {

@@ -10,29 +10,29 @@ const MAX_RECENT_BYTES: usize = 256;
 
 /// The last bytes of a text.
 #[derive(Default)]
-pub struct Recent(Vec<u8>);
+pub(crate) struct Recent(Vec<u8>);
 
 impl Recent {
-    pub fn push(&mut self, byte: u8) {
+    pub(crate) fn push(&mut self, byte: u8) {
         if self.0.len() == MAX_RECENT_BYTES {
             self.0.remove(0);
         }
         self.0.push(byte);
     }
 
-    pub fn ends_with(&self, tag: &str) -> bool {
+    pub(crate) fn ends_with(&self, tag: &str) -> bool {
         self.0.ends_with(tag.as_bytes())
     }
 
     /// Returns the length of the longest unfinished beginning of `tag` with which the text ends.
-    pub fn matched(&self, tag: &str) -> usize {
+    pub(crate) fn matched(&self, tag: &str) -> usize {
         let is_suffix = |length: &usize| self.0.ends_with(&tag.as_bytes()[..*length]);
         (0..tag.len()).rfind(is_suffix).unwrap_or(0)
     }
 }
 
 /// Scans the free text of one answer.
-pub struct Scanner {
+pub(crate) struct Scanner {
     format: CallFormat,
     tools: BTreeSet<String>,
     recent: Recent,
@@ -44,7 +44,7 @@ pub struct Scanner {
 }
 
 impl Scanner {
-    pub fn new(calls: &Calls, block: Option<Block>) -> Self {
+    pub(crate) fn new(calls: &Calls, block: Option<Block>) -> Self {
         Self {
             format: calls.format,
             tools: calls.tools.keys().cloned().collect(),
@@ -55,7 +55,7 @@ impl Scanner {
     }
 
     /// Adds a byte. If that makes a call certain, returns the call's text so far.
-    pub fn push(&mut self, byte: u8) -> Option<String> {
+    pub(crate) fn push(&mut self, byte: u8) -> Option<String> {
         self.recent.push(byte);
         self.head.take_if(|head| head.len() == MAX_RECENT_BYTES);
         if self.format == CallFormat::Harmony {

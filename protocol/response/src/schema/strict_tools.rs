@@ -21,7 +21,7 @@ struct StrictTool {
 
 /// The strict tools of a request.
 #[derive(Default)]
-pub struct StrictTools {
+pub(crate) struct StrictTools {
     obeyed: Vec<StrictTool>,
     /// The positions in the request of those that are not obeyed.
     pub refused: Vec<usize>,
@@ -34,7 +34,7 @@ fn compile(tools: &[StrictTool]) -> Result<Validator, SchemaError> {
 impl StrictTools {
     /// Takes each tool's position, name and schema. Refuses the schemas that are too long, or that
     /// the notation cannot express.
-    pub fn new<'a>(
+    pub(crate) fn new<'a>(
         tools: impl Iterator<Item = (usize, &'a str, &'a Value)>,
         format: CallFormat,
     ) -> Self {
@@ -62,14 +62,14 @@ impl StrictTools {
     }
 
     /// Returns the schema of a tool that is obeyed.
-    pub fn schema(&self, name: &str) -> Option<String> {
+    pub(crate) fn schema(&self, name: &str) -> Option<String> {
         let tool = self.obeyed.iter().find(|tool| tool.name == name)?;
         Some(tool.schema.clone())
     }
 
     /// Refuses the schemas that grammar 2 refuses, and returns the validator of the others, if any
     /// are left.
-    pub fn compile(&mut self) -> Option<Validator> {
+    pub(crate) fn compile(&mut self) -> Option<Validator> {
         let all = std::mem::take(&mut self.obeyed);
         let mut groups = vec![&all[..]];
         for _ in 0..MAX_ATTEMPTS {

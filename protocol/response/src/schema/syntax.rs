@@ -24,7 +24,7 @@ pub fn text(text: &str) -> Expression {
 }
 
 /// Returns any text up to and including the first `end`.
-pub fn text_through(end: &str) -> Expression {
+pub(crate) fn text_through(end: &str) -> Expression {
     Expression::TextWithout(end.to_owned())
 }
 

@@ -93,7 +93,7 @@ impl ArgumentTags {
     }
 
     /// Whether the tags that end a text are texts themselves. No text stops at a special token.
-    pub fn are_texts(self, vocabulary: &Vocabulary) -> bool {
+    pub(crate) fn are_texts(self, vocabulary: &Vocabulary) -> bool {
         let ends = [self.closing(), KEY_CLOSING];
         ends.iter().all(|end| vocabulary.special(end).is_none())
     }

@@ -42,7 +42,7 @@ impl TokenChoices {
     }
 
     /// Checks the limits again, because a log may have any choices, and that every id is a token.
-    pub fn check_for(&self, vocabulary: &Vocabulary) -> Result<(), SchemaError> {
+    pub(crate) fn check_for(&self, vocabulary: &Vocabulary) -> Result<(), SchemaError> {
         self.check()?;
         let mut ids = self.0.iter().flatten();
         ids.find(|&&id| id as usize >= vocabulary.tokens.len())

@@ -15,7 +15,7 @@ const BYTES_PER_READ: usize = 2048;
 
 /// One compiled schema, or those of several tools.
 #[derive(Clone, Debug)]
-pub struct Validator {
+pub(crate) struct Validator {
     grammar: Arc<Grammar>,
     tools: Arc<[String]>,
     /// Whether the texts are JSON, around which white space means nothing.
@@ -33,7 +33,7 @@ impl Eq for Validator {}
 
 impl Validator {
     /// Compiles the rule of a constraint's content.
-    pub fn of_content(constraint: &Constraint) -> Result<Self, SchemaError> {
+    pub(crate) fn of_content(constraint: &Constraint) -> Result<Self, SchemaError> {
         Ok(Self {
             grammar: match &constraint.text {
                 Some(rule) => plain_text::compile(rule, None, None, Markers(None))?,
@@ -45,7 +45,7 @@ impl Validator {
     }
 
     /// Compiles the schemas of tools, given with their names, under one limit on work.
-    pub fn of_tools<'a>(
+    pub(crate) fn of_tools<'a>(
         tools: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> Result<Self, SchemaError> {
         let mut names = Vec::new();
@@ -63,7 +63,7 @@ impl Validator {
     }
 
     /// Whether a text is one of the schema's.
-    pub fn accepts(&self, text: &str) -> bool {
+    pub(crate) fn accepts(&self, text: &str) -> bool {
         let text = if self.is_json {
             text.trim_ascii()
         } else {
@@ -76,7 +76,7 @@ impl Validator {
     }
 
     /// Whether a call has valid arguments, or is of none of the tools. They must begin with `{`.
-    pub fn accepts_call(&self, name: &str, arguments: &str) -> bool {
+    pub(crate) fn accepts_call(&self, name: &str, arguments: &str) -> bool {
         !self.tools.iter().any(|tool| tool == name)
             || compact(arguments).is_some_and(|json| self.accepts(&[name, &json].concat()))
     }

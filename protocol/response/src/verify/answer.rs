@@ -108,7 +108,7 @@ impl<'a> Replay<'a> {
     }
 
     /// Returns the proved answer that reads as the received choice.
-    pub fn find_answer(&self, index: usize) -> Result<Answer<'a>, Mismatch> {
+    pub(crate) fn find_answer(&self, index: usize) -> Result<Answer<'a>, Mismatch> {
         self.find_sequence(index).or_else(|own_reason| {
             self.find_turn(index).map_err(|reason| {
                 // A conversation's first turn has the prompt of a greedy sequence that goes on.

@@ -19,7 +19,7 @@ pub(super) struct EncodedLists(Option<PublicInput>);
 impl EncodedLists {
     /// Takes the lists from each proof's header. A proof with masks or bounds has no conversation,
     /// and a continued one has its lists in several headers.
-    pub fn of_all(proofs: &[&[u8]]) -> Vec<Self> {
+    pub(crate) fn of_all(proofs: &[&[u8]]) -> Vec<Self> {
         let read = |proof: &&[u8]| {
             let header = Header::read(&mut Reader::new(proof)).ok();
             let statement = header.and_then(|header| Some(header.unpadded().ok()?.input()));

@@ -277,7 +277,7 @@ impl<'a> Collector<'a> {
     }
 
     /// Returns the downloads that must come before a verdict.
-    pub fn into_downloads(mut self) -> Vec<Download> {
+    pub(crate) fn into_downloads(mut self) -> Vec<Download> {
         if let Some(first) = self.missing.first_mut() {
             first.discard = self.obsolete;
         }
@@ -291,12 +291,16 @@ impl<'a> Collector<'a> {
     }
 
     /// Returns a proof's state once it is proved. Demands the proof if the request did not.
-    pub fn proved_state(&mut self, id: &str, query: &str) -> Result<Option<Value>, ResponseError> {
+    pub(crate) fn proved_state(
+        &mut self,
+        id: &str,
+        query: &str,
+    ) -> Result<Option<Value>, ResponseError> {
         self.named_state(id, id, query)
     }
 
     /// Like [`Self::proved_state`], with the name of the state among the files.
-    pub fn named_state(
+    pub(crate) fn named_state(
         &mut self,
         name: &str,
         id: &str,

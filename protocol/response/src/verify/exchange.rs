@@ -68,7 +68,7 @@ impl Exchange {
     ///
     /// # Errors
     /// As [`Self::read`].
-    pub fn read_for(
+    pub(crate) fn read_for(
         request: &[u8],
         response: &[u8],
         model: &ExpectedModel,

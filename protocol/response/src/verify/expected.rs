@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 impl Replay<'_> {
     /// Compares one answer with its received choice.
-    pub fn compare_choice(&self, answer: &Answer<'_>) -> Result<(), Mismatch> {
+    pub(crate) fn compare_choice(&self, answer: &Answer<'_>) -> Result<(), Mismatch> {
         if self.exchange.choice_count == 1 {
             return self
                 .compare_response(std::slice::from_ref(answer))
@@ -26,7 +26,7 @@ impl Replay<'_> {
     }
 
     /// Compares the whole response, and returns the paths of its other fields.
-    pub fn compare_response(&self, answers: &[Answer<'_>]) -> Result<Unverified, Mismatch> {
+    pub(crate) fn compare_response(&self, answers: &[Answer<'_>]) -> Result<Unverified, Mismatch> {
         let received = &self.exchange.response;
         let mut proved = self.completion(answers);
         let mut comparison = Comparison {

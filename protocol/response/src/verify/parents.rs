@@ -54,7 +54,7 @@ impl ChainVerifier<'_> {
     }
 
     /// Returns the verdicts in the order of the proofs, which may continue each other in any order.
-    pub fn verify_all(&mut self, proofs: &[&[u8]]) -> Result<Vec<Verdict>, ResponseError> {
+    pub(crate) fn verify_all(&mut self, proofs: &[&[u8]]) -> Result<Vec<Verdict>, ResponseError> {
         let needs = proofs.iter().map(|proof| needed_checkpoint(proof));
         let mut waiting: Vec<_> = needs.enumerate().collect();
         let mut verdicts = Vec::new();

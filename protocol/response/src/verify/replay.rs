@@ -134,7 +134,7 @@ fn refused(error: RequestError) -> ResponseError {
 
 impl<'a> Replay<'a> {
     /// Checks a response under grammar 2, and else as release 0.2.0 would have answered.
-    pub fn check_in(
+    pub(crate) fn check_in(
         exchange: &'a Exchange,
         model: &'a ProvedModel,
         terms: Terms,

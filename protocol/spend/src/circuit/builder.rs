@@ -19,7 +19,7 @@ use obelysk_protocol::field::P;
 use std::sync::Arc;
 
 /// The window (inclusive range of integer values) of a sum that may be any element of M31.
-pub const FIELD: Window = (0, P as i64 - 1);
+pub(crate) const FIELD: Window = (0, P as i64 - 1);
 
 // The columns are committed in `GROUPS` groups of `ROWS` columns each.
 const _: () = assert!(COLUMNS <= GROUPS * ROWS);
@@ -67,7 +67,10 @@ impl ChipBuilder {
     }
 
     /// Adds a public column with the given values at the given steps, and 0 elsewhere.
-    pub fn add_public_column(&mut self, entries: impl IntoIterator<Item = (usize, i32)>) -> Expr {
+    pub(crate) fn add_public_column(
+        &mut self,
+        entries: impl IntoIterator<Item = (usize, i32)>,
+    ) -> Expr {
         let mut values = vec![0; STEPS];
         entries
             .into_iter()
@@ -81,7 +84,7 @@ impl ChipBuilder {
 
     /// Returns a column as read through a link. `window` is the result's range over the integers;
     /// it is assumed, so the caller must justify it.
-    pub fn read_through_link(&mut self, link: Link, column: usize, window: Window) -> Expr {
+    pub(crate) fn read_through_link(&mut self, link: Link, column: usize, window: Window) -> Expr {
         let name = format!("{link:?} of {column}");
         self.check_reads(&name, &col(column));
         if column >= ROWS {
@@ -105,7 +108,7 @@ impl ChipBuilder {
     }
 
     /// Declares a column that the prover chooses.
-    pub fn declare_given(&mut self, column: usize) {
+    pub(crate) fn declare_given(&mut self, column: usize) {
         if std::mem::replace(&mut self.is_declared[column], true) {
             self.builder
                 .fail_shape(format!("column {column} is given or defined twice"));
@@ -114,7 +117,7 @@ impl ChipBuilder {
 
     /// Declares a prover-chosen column of bits. The public expression `allowed` must be 0 or 1;
     /// where it is 0, the bit is forced to 0.
-    pub fn declare_given_bit(&mut self, column: usize, allowed: Expr) {
+    pub(crate) fn declare_given_bit(&mut self, column: usize, allowed: Expr) {
         self.declare_given(column);
         self.constrain_mod_p(
             &format!("bit {column}"),
@@ -135,19 +138,19 @@ impl ChipBuilder {
 
     /// Like [`Self::define`], for a column that represents an integer. `window` is the range of
     /// `expr` over the integers; it is assumed, so the caller must justify it.
-    pub fn define_integer(&mut self, column: usize, expr: Expr, window: Window) {
+    pub(crate) fn define_integer(&mut self, column: usize, expr: Expr, window: Window) {
         self.define(column, expr);
         self.builder.assume_window(column as u32, window);
     }
 
     /// Adds the constraint `expr = 0` mod p.
-    pub fn constrain_mod_p(&mut self, name: &str, expr: Expr) {
+    pub(crate) fn constrain_mod_p(&mut self, name: &str, expr: Expr) {
         self.check_reads(name, &expr);
         self.builder.force_zero(name, expr, STEP_LOG);
     }
 
     /// Adds the constraint `expr = 0` over the integers.
-    pub fn constrain_over_integers(&mut self, name: &str, expr: Expr) {
+    pub(crate) fn constrain_over_integers(&mut self, name: &str, expr: Expr) {
         self.check_reads(name, &expr);
         self.builder.constrain(name, expr, STEP_LOG, &[]);
     }

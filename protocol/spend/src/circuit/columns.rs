@@ -20,7 +20,7 @@ pub const CARRY_OFFSET: i64 = 4;
 /// index of the first column of a range.
 pub const DIGEST: usize = 0;
 /// The second half of the permutation's output.
-pub const REST: usize = DIGEST + LANES;
+pub(crate) const REST: usize = DIGEST + LANES;
 /// The first half of the permutation's input.
 pub const LEFT: usize = REST + LANES;
 /// The second half of the permutation's input.
@@ -29,7 +29,7 @@ pub const RIGHT: usize = LEFT + LANES;
 pub const BIT: usize = RIGHT + LANES;
 /// The direction bit's contribution to the leaf index (`place` in
 /// `docs/specification/pool-proof.md`).
-pub const INDEX_PART: usize = BIT + 1;
+pub(crate) const INDEX_PART: usize = BIT + 1;
 /// For each limb, the low bit of one base-4 digit. A limb is range-checked by spreading its 14
 /// digits over 14 steps.
 pub const LOW: usize = INDEX_PART + 1;

@@ -221,7 +221,7 @@ pub(super) fn read_quadratic(reader: &mut Felts<'_>) -> Result<RoundPoly<2>, Rea
 
 /// Appends the row rounds of every oracle: the sumcheck rounds that combine the oracle's rows into
 /// one.
-pub fn write_rows(opening: &OpeningProof, out: &mut Vec<Felt>) {
+pub(crate) fn write_rows(opening: &OpeningProof, out: &mut Vec<Felt>) {
     opening
         .rows
         .iter()

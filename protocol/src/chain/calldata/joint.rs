@@ -9,7 +9,7 @@ use crate::verifier::opening::{CombinedProof, OpeningParams, row_vars};
 
 /// Parameters that determine the lengths in the head of an opening.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct JointShape {
+pub(crate) struct JointShape {
     /// The model's opening parameters.
     pub params: OpeningParams,
     /// Number of oracles that are opened together.
@@ -38,7 +38,10 @@ pub fn write_head(proof: &CombinedProof, out: &mut Vec<Felt>) {
 ///
 /// # Errors
 /// [`ReadError`] if the felts are truncated or not canonical.
-pub fn read_head(reader: &mut Felts<'_>, shape: &JointShape) -> Result<CombinedProof, ReadError> {
+pub(crate) fn read_head(
+    reader: &mut Felts<'_>,
+    shape: &JointShape,
+) -> Result<CombinedProof, ReadError> {
     let params = &shape.params;
     let oracles = shape.oracles;
     // The joint sumcheck has `h` rounds, where `h` is log2 of the row length.

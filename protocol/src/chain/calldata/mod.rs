@@ -14,10 +14,14 @@ mod runs;
 mod tree;
 
 pub(super) use claims::ClaimsLayout;
-pub use claims::{ClaimsShape, read_claims, read_rows, write_claims, write_rows};
-pub use joint::{JointShape, read_head, write_head};
-pub use runs::{OpenTreesCall, SplittableTree, reassemble_trees};
-pub use tree::{OpenedShape, TreeShape, read_layer, read_oracle, write_layer, write_oracle};
+pub(crate) use claims::write_rows;
+pub use claims::{ClaimsShape, read_claims, read_rows, write_claims};
+pub use joint::write_head;
+pub(crate) use joint::{JointShape, read_head};
+pub(crate) use runs::SplittableTree;
+pub use runs::{OpenTreesCall, reassemble_trees};
+pub use tree::{OpenedShape, TreeShape};
+pub(crate) use tree::{read_layer, read_oracle, write_layer, write_oracle};
 
 use super::felts::Felts;
 use super::program::Program;

@@ -19,7 +19,7 @@ use std::ops::Range;
 /// An oracle's opened Merkle tree, from which the opening of any run of query positions can be
 /// written.
 #[derive(Clone, Debug)]
-pub struct SplittableTree<'a> {
+pub(crate) struct SplittableTree<'a> {
     positions: &'a [usize],
     params: &'a OpeningParams,
     depth: u32,
@@ -41,7 +41,7 @@ impl<'a> SplittableTree<'a> {
     /// # Errors
     /// [`ReadError`] unless the runs cover all query positions and every multiproof verifies
     /// against the oracle's root.
-    pub fn read<'r>(
+    pub(crate) fn read<'r>(
         shape: &'a OpenedShape,
         oracle: usize,
         runs: impl IntoIterator<Item = (usize, &'r [Felt])>,
@@ -140,7 +140,7 @@ impl<'a> SplittableTree<'a> {
     ///
     /// # Errors
     /// [`ReadError`] if the run extends beyond the query positions.
-    pub fn shape(&self, run: Range<usize>) -> Result<TreeShape, ReadError> {
+    pub(crate) fn shape(&self, run: Range<usize>) -> Result<TreeShape, ReadError> {
         Ok(TreeShape::new(
             self.depth,
             self.positions_in(run)?,
@@ -152,7 +152,7 @@ impl<'a> SplittableTree<'a> {
     ///
     /// # Errors
     /// As [`Self::shape`].
-    pub fn write(&self, run: Range<usize>) -> Result<Vec<Felt>, ReadError> {
+    pub(crate) fn write(&self, run: Range<usize>) -> Result<Vec<Felt>, ReadError> {
         let missing_error = ReadError::Shape {
             what: "positions of a tree",
         };
@@ -173,7 +173,7 @@ impl<'a> SplittableTree<'a> {
     /// Returns the length of the longest run from `start` that fits in `felts` felts. The run never
     /// includes the tree's last position.
     #[must_use]
-    pub fn longest_run(&self, start: usize, felts: usize) -> usize {
+    pub(crate) fn longest_run(&self, start: usize, felts: usize) -> usize {
         let fits = |count: &usize| {
             self.shape(start..start + count)
                 .is_ok_and(|shape| shape.felts() <= felts)

@@ -70,7 +70,7 @@ impl OpenedShape {
     /// Returns the index of the first oracle with the same root and number of rows as `oracle`. One
     /// opened tree serves both.
     #[must_use]
-    pub fn first_with_same_root(&self, oracle: usize) -> usize {
+    pub(crate) fn first_with_same_root(&self, oracle: usize) -> usize {
         let wanted = self.oracles.get(oracle);
         self.oracles
             .iter()
@@ -128,7 +128,7 @@ fn read_tree(shape: &TreeShape, felts: &[Felt]) -> Result<TreeOpening<M31>, Read
 
 /// Encodes an oracle's opened tree.
 #[must_use]
-pub fn write_oracle(shape: &TreeShape, opening: &TreeOpening<M31>) -> Vec<Felt> {
+pub(crate) fn write_oracle(shape: &TreeShape, opening: &TreeOpening<M31>) -> Vec<Felt> {
     write_tree(shape, &opening.symbols, &opening.nodes)
 }
 
@@ -136,13 +136,16 @@ pub fn write_oracle(shape: &TreeShape, opening: &TreeOpening<M31>) -> Vec<Felt> 
 ///
 /// # Errors
 /// [`ReadError`] if the felts have the wrong length or are not canonical.
-pub fn read_oracle(shape: &TreeShape, felts: &[Felt]) -> Result<TreeOpening<M31>, ReadError> {
+pub(crate) fn read_oracle(
+    shape: &TreeShape,
+    felts: &[Felt],
+) -> Result<TreeOpening<M31>, ReadError> {
     read_tree(shape, felts)
 }
 
 /// Encodes the opened tree of a fold layer (a codeword committed during BaseFold).
 #[must_use]
-pub fn write_layer(shape: &TreeShape, opening: &TreeOpening<QM31>) -> Vec<Felt> {
+pub(crate) fn write_layer(shape: &TreeShape, opening: &TreeOpening<QM31>) -> Vec<Felt> {
     let symbols: Vec<M31> = opening
         .symbols
         .iter()
@@ -155,7 +158,10 @@ pub fn write_layer(shape: &TreeShape, opening: &TreeOpening<QM31>) -> Vec<Felt> 
 ///
 /// # Errors
 /// [`ReadError`] if the felts have the wrong length or are not canonical.
-pub fn read_layer(shape: &TreeShape, felts: &[Felt]) -> Result<TreeOpening<QM31>, ReadError> {
+pub(crate) fn read_layer(
+    shape: &TreeShape,
+    felts: &[Felt],
+) -> Result<TreeOpening<QM31>, ReadError> {
     let TreeOpening { symbols, nodes } = read_tree(shape, felts)?;
     let symbols = symbols
         .as_chunks::<4>()

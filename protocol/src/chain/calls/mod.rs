@@ -9,10 +9,11 @@ mod split;
 
 pub(super) use claim::short_string;
 pub use claim::{claim, public_data};
+pub(crate) use split::split_with_gas;
 pub(super) use split::{CALL_FELTS, INVOKE_FELTS, max_call_felts, split_with_limits};
 pub use split::{
     CARRIER_FELTS, Limits, MAX_CALL, MAX_CARRIED, MAX_TRANSACTION, SplitError, invoke_felts, split,
-    split_with_gas, split_within,
+    split_within,
 };
 
 pub use super::whole_proof::calls::statement::{

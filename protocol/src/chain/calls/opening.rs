@@ -203,7 +203,7 @@ impl<'a> QueryState<'a> {
 
     /// Advances by as much as fits in `felts` felts. If nothing fits, advances by one whole tree or
     /// fold layer anyway.
-    pub fn take_chunk(&mut self, felts: usize) -> Result<OpeningChunk, ReadError> {
+    pub(crate) fn take_chunk(&mut self, felts: usize) -> Result<OpeningChunk, ReadError> {
         let mut chunk = OpeningChunk::default();
         while self.remaining() > 0 {
             let next = self.next_felts()?;

@@ -132,7 +132,7 @@ pub fn split_within(
 ///
 /// # Errors
 /// As [`split`].
-pub fn split_with_gas<'a>(
+pub(crate) fn split_with_gas<'a>(
     calls: &'a [ContractCall],
     gas: &[u64],
     max_felts: usize,

@@ -25,7 +25,7 @@ use std::ops::Range;
 /// up to 1.54 times as much.
 pub const SHARED_GAS: u64 = 680_000_000;
 /// Like [`SHARED_GAS`], for an account that is charged by gas. The margin covers estimation error.
-pub const FULL_GAS: u64 = 1_020_000_000;
+pub(crate) const FULL_GAS: u64 = 1_020_000_000;
 /// The most gas that a transaction may use.
 pub(in crate::chain) const MAX_GAS: u64 = 1_110_000_000;
 /// Felts of a segment within its call besides program and data: index, start and two lengths.
@@ -93,7 +93,7 @@ impl Load {
     }
 
     /// Returns the load of a call with this calldata, including the account's encoding.
-    pub const fn in_transaction(self) -> Self {
+    pub(crate) const fn in_transaction(self) -> Self {
         Self {
             felts: self.felts + CALL_FELTS,
             ..self

@@ -251,7 +251,7 @@ impl Tracer<'_> {
     }
 
     /// Verifies a segment whose values are under `root`, in a fork that starts from `start`.
-    pub fn trace_claims(
+    pub(crate) fn trace_claims(
         &self,
         index: usize,
         root: Digest,
@@ -275,7 +275,7 @@ impl Tracer<'_> {
     }
 
     /// Adds a segment's trace and absorbs its closing digest. Returns the start of the next fork.
-    pub fn push_segment(
+    pub(crate) fn push_segment(
         &mut self,
         transcript: &mut Transcript<Poseidon252>,
         start: Seed,
@@ -288,7 +288,7 @@ impl Tracer<'_> {
     }
 
     /// Verifies the head of the opening of these segments, and adds its trace.
-    pub fn push_opening(
+    pub(crate) fn push_opening(
         &mut self,
         transcript: &mut Transcript<Poseidon252>,
         segments: Range<usize>,

@@ -36,7 +36,7 @@ impl WordWriter {
     }
 
     /// Writes one word, which must be below `bound`.
-    pub fn write_bounded(
+    pub(crate) fn write_bounded(
         &mut self,
         what: &'static str,
         value: u64,
@@ -48,7 +48,7 @@ impl WordWriter {
     }
 
     /// Writes a 32-bit number as two words, low word first.
-    pub fn write_u32(&mut self, what: &'static str, value: u64) -> Result<(), ProgramError> {
+    pub(crate) fn write_u32(&mut self, what: &'static str, value: u64) -> Result<(), ProgramError> {
         check_bound(what, value, 1 << 32)?;
         self.words.extend([value & 0xffff, value >> 16]);
         Ok(())
@@ -60,7 +60,7 @@ impl WordWriter {
     }
 
     /// Writes `kind * bound + index` as one word; `index` must be below `bound`.
-    pub fn write_tagged(
+    pub(crate) fn write_tagged(
         &mut self,
         what: &'static str,
         kind: u64,
@@ -72,7 +72,7 @@ impl WordWriter {
     }
 
     /// Returns a coefficient's index in the pool, adding the coefficient on first use.
-    pub fn intern(&mut self, value: M31) -> Result<u64, ProgramError> {
+    pub(crate) fn intern(&mut self, value: M31) -> Result<u64, ProgramError> {
         let next = self.coefficients.len();
         let index = *self.pool_index.entry(value.0).or_insert(next) as u64;
         check_bound("coefficients", index, COEFFICIENT_BOUND)?;
@@ -83,14 +83,14 @@ impl WordWriter {
     }
 
     /// Writes a coefficient as its index in the pool.
-    pub fn write_coefficient(&mut self, value: M31) -> Result<(), ProgramError> {
+    pub(crate) fn write_coefficient(&mut self, value: M31) -> Result<(), ProgramError> {
         let index = self.intern(value)?;
         self.words.push(index);
         Ok(())
     }
 
     /// Writes a length-prefixed list of coordinates.
-    pub fn write_coords(&mut self, coords: &[Coord]) -> Result<(), ProgramError> {
+    pub(crate) fn write_coords(&mut self, coords: &[Coord]) -> Result<(), ProgramError> {
         self.write_word("coordinates", coords.len() as u64)?;
         for coord in coords {
             let (kind, index) = match *coord {
@@ -113,7 +113,7 @@ impl WordWriter {
     }
 
     /// Writes a source as its kind and index.
-    pub fn write_source(&mut self, source: Source) -> Result<(), ProgramError> {
+    pub(crate) fn write_source(&mut self, source: Source) -> Result<(), ProgramError> {
         let (kind, index) = match source {
             Source::Col(i) => (0, i),
             Source::Param(i) => (1, i),
@@ -191,30 +191,30 @@ impl<'a> WordReader<'a> {
     }
 
     /// Reads a 32-bit number from two words, low word first.
-    pub fn read_u32(&mut self) -> Result<usize, ReadError> {
+    pub(crate) fn read_u32(&mut self) -> Result<usize, ReadError> {
         Ok(self.read_word()? | self.read_word()? << 16)
     }
 
     /// Reads a word that holds `kind * bound + index`, and returns the kind and the index.
-    pub fn read_tagged(&mut self, bound: u64) -> Result<(usize, usize), ReadError> {
+    pub(crate) fn read_tagged(&mut self, bound: u64) -> Result<(usize, usize), ReadError> {
         let word = self.read_word()?;
         Ok((word / bound as usize, word % bound as usize))
     }
 
-    pub fn coefficient_at(&self, index: usize) -> Result<M31, ReadError> {
+    pub(crate) fn coefficient_at(&self, index: usize) -> Result<M31, ReadError> {
         self.coefficients
             .get(index)
             .copied()
             .ok_or_else(|| self.error("a coefficient index is out of range"))
     }
 
-    pub fn read_coefficient(&mut self) -> Result<M31, ReadError> {
+    pub(crate) fn read_coefficient(&mut self) -> Result<M31, ReadError> {
         let index = self.read_word()?;
         self.coefficient_at(index)
     }
 
     /// Reads `n` items. Nothing is allocated in advance, because `n` is untrusted.
-    pub fn read_items<T>(
+    pub(crate) fn read_items<T>(
         &mut self,
         n: usize,
         item: impl Fn(&mut Self) -> Result<T, ReadError>,
@@ -231,7 +231,7 @@ impl<'a> WordReader<'a> {
         self.read_items(n, item)
     }
 
-    pub fn read_coords(&mut self) -> Result<Vec<Coord>, ReadError> {
+    pub(crate) fn read_coords(&mut self) -> Result<Vec<Coord>, ReadError> {
         self.read_list(|reader| match reader.read_tagged(INDEX_BOUND)? {
             (0, k) => Ok(Coord::Rho(k)),
             (1, k) => Ok(Coord::Kappa(k)),
@@ -246,7 +246,7 @@ impl<'a> WordReader<'a> {
         Ok(self.read_word()? as u32)
     }
 
-    pub fn read_source(&mut self) -> Result<Source, ReadError> {
+    pub(crate) fn read_source(&mut self) -> Result<Source, ReadError> {
         match self.read_tagged(SOURCE_BOUND)? {
             (0, i) => Ok(Source::Col(i as u32)),
             (1, i) => Ok(Source::Param(i as u32)),

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// Maximum number of tokens with a bias. Every log entry and every proof of the answer lists them.
-pub const MAX_BIASED_TOKENS: usize = 1024;
+pub(crate) const MAX_BIASED_TOKENS: usize = 1024;
 /// Maximum magnitude of a bias, as in OpenAI's API. The most negative one bans its token.
 const MAX_BIAS: i32 = 100;
 /// Maximum number of fractional bits of a logit that is adjusted, so that no step overflows.

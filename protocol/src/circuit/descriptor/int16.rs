@@ -151,7 +151,7 @@ impl Int16Model {
 
     /// Returns the number of parts in a query or key head.
     #[must_use]
-    pub fn qk_parts(&self) -> usize {
+    pub(crate) fn qk_parts(&self) -> usize {
         self.order().parts() << usize::from(self.rotates())
     }
 

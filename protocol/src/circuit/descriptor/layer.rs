@@ -142,7 +142,7 @@ impl Int16Layer {
 
     /// Returns the blocks of channels that an output gate multiplies.
     #[must_use]
-    pub fn gated_blocks(&self, model: &Int16Model) -> Blocks {
+    pub(crate) fn gated_blocks(&self, model: &Int16Model) -> Blocks {
         let values = model.value_norm_shape().blocks;
         let mix = Blocks {
             count: values.count * model.order().group(),

@@ -26,7 +26,7 @@ pub const MAGIC: [u8; 4] = *b"OBKD";
 /// Version of the encoding of a descriptor without sections.
 pub const VERSION: u16 = 2;
 /// Version of the encoding of a descriptor with sections.
-pub const VERSION_WITH_SECTIONS: u16 = 3;
+pub(crate) const VERSION_WITH_SECTIONS: u16 = 3;
 /// Maximum length of a model name, in bytes.
 pub const MAX_NAME: usize = 256;
 /// Maximum length of a per-channel vector. It is enough for any layer that this version can prove.

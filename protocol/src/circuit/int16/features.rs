@@ -296,7 +296,7 @@ impl<'a> DeclaredLayer<'a> {
 
 impl DeclaredMatrix {
     /// Returns the number of variables of the input axis.
-    pub fn input_vars(&self) -> usize {
+    pub(crate) fn input_vars(&self) -> usize {
         log2_ceil(self.shape.inputs)
     }
 

@@ -140,7 +140,7 @@ impl<'a> BlockBounds<'a> {
     }
 
     /// Returns the vector over the rows that is 1 in bounded rows, and 0 elsewhere.
-    pub fn indicator(&self, builder: &mut Builder) -> Expr {
+    pub(crate) fn indicator(&self, builder: &mut Builder) -> Expr {
         let is_bounded = self.rows.iter().map(|row| row.bounded.is_some().into());
         row_vector(builder, is_bounded.collect())
     }
@@ -207,7 +207,12 @@ impl<'a> BlockMasks<'a> {
     }
 
     /// Returns the column that is 0 for the forbidden tokens in a block of logits, and 1 elsewhere.
-    pub fn allowed_tokens(&self, builder: &mut Builder, block: usize, logits: Blocks) -> Source {
+    pub(crate) fn allowed_tokens(
+        &self,
+        builder: &mut Builder,
+        block: usize,
+        logits: Blocks,
+    ) -> Source {
         let first = (block << logits.log) as u32;
         if let Some(rows) = self.references.clone() {
             return Source::Public(builder.public(reference_column(rows, block, logits)));

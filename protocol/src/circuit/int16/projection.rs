@@ -13,7 +13,7 @@ use super::super::table::{RowIndex, TableColumn};
 use super::Context;
 
 /// Number of low bits of the accumulator that are rounded away.
-pub const SHIFT: usize = 15;
+pub(crate) const SHIFT: usize = 15;
 /// Upper bound on `|A + bias|`. It follows from registration, which checks
 /// `||row||_2 32320 + |bias|` for every row of weights; 32320 bounds the L2 length of the
 /// normalised input.

@@ -64,7 +64,7 @@ impl Ranking {
 
     /// Returns a separate ranking within each group. A candidate's group is the low `group_log` bits
     /// of its index, so rows become (token, group).
-    pub fn within_groups(&self, group_log: usize, slots: u32) -> Self {
+    pub(crate) fn within_groups(&self, group_log: usize, slots: u32) -> Self {
         Self {
             row_log: self.row_log + group_log,
             slots,

@@ -35,7 +35,7 @@ struct CacheEntry {
 
 /// A cache of the result of [`rope_tables`], shared by all circuits of a statement.
 #[derive(Clone, Debug, Default)]
-pub struct RopeCache(Arc<Mutex<Vec<CacheEntry>>>);
+pub(crate) struct RopeCache(Arc<Mutex<Vec<CacheEntry>>>);
 
 impl RopeCache {
     /// Returns [`rope_tables`] for these arguments; `rows` and `part` are base-2 logarithms.

@@ -67,7 +67,7 @@ impl From<u64> for Epsilon {
 
 impl Epsilon {
     /// Takes one epsilon for each head of a norm whose rows are (token, head).
-    pub fn of_heads(builder: &mut Builder, eps: &[u64]) -> Self {
+    pub(crate) fn of_heads(builder: &mut Builder, eps: &[u64]) -> Self {
         Self(std::array::from_fn(|k| {
             let words: Vec<i32> = eps.iter().map(|&eps| word_of(eps, k)).collect();
             Expr::param(builder.param(&words))

@@ -156,7 +156,7 @@ impl SigmoidRouter {
     }
 
     /// Returns the values by which the experts are ranked, and their scores in the softmax.
-    pub fn values_and_scores(
+    pub(crate) fn values_and_scores(
         &self,
         builder: &mut Builder,
         name: &str,

@@ -163,7 +163,7 @@ impl Softmax {
 
     /// Adds a block of keys with the scores that `add_scores` builds, and returns the column of
     /// their weights. Where `mask` is 0, the weight is 0.
-    pub fn add_keys(
+    pub(crate) fn add_keys(
         &mut self,
         builder: &mut Builder,
         name: &str,
@@ -175,13 +175,13 @@ impl Softmax {
 
     /// Adds a *sink*: one more key in each row, whose weight is dropped. `logit` is its shifted
     /// score.
-    pub fn add_sink(&mut self, builder: &mut Builder, name: &str, logit: Expr) {
+    pub(crate) fn add_sink(&mut self, builder: &mut Builder, name: &str, logit: Expr) {
         let score = logit.scale(1 << self.shift);
         self.add_block(builder, name, 0, None, |_| score);
     }
 
     /// Like [`Self::add_keys`], for a block of `2^key_log` keys.
-    pub fn add_block(
+    pub(crate) fn add_block(
         &mut self,
         builder: &mut Builder,
         name: &str,
@@ -227,7 +227,7 @@ impl Softmax {
 
     /// Like [`Self::add_block`], with the whole index as the only column. Returns the claim on the
     /// weights, at the queries of rho and at the heads and keys of kappa.
-    pub fn add_indexed_block(
+    pub(crate) fn add_indexed_block(
         &mut self,
         builder: &mut Builder,
         name: &str,

@@ -18,10 +18,10 @@ const MASKED_FORMAT: u32 = 2;
 const RUNS_FORMAT: u32 = 3;
 /// The number of the encoding that adds bounded rows, masks beside log-probabilities, and larger
 /// limits. Verifiers before release 0.2.2 reject it.
-pub const DECODING_FORMAT: u32 = 4;
+pub(crate) const DECODING_FORMAT: u32 = 4;
 /// The number of the encoding in which bounded rows may have [growing](Truncation::grows) lists. It
 /// has the layout of [`DECODING_FORMAT`].
-pub const GROWING_FORMAT: u32 = 7;
+pub(crate) const GROWING_FORMAT: u32 = 7;
 /// Maximum number of output values before [`DECODING_FORMAT`].
 const MAX_EARLIER_VALUES: usize = 1 << 19;
 /// Maximum number of output values. The longest proof has room for its masks, and for the largest

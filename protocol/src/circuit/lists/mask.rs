@@ -43,16 +43,6 @@ impl TokenMask {
         self.is_free
     }
 
-    /// Returns a mask that allows the same tokens of a vocabulary, and has [`Self::words`].
-    #[must_use]
-    pub fn with_words(self, vocab: u32) -> Self {
-        if self.is_free {
-            (0..vocab).collect()
-        } else {
-            self
-        }
-    }
-
     /// Creates a mask in which bit `b` of word `w` allows token `32 w + b`.
     #[must_use]
     pub fn from_words(mut words: Vec<u32>) -> Self {

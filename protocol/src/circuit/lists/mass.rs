@@ -117,7 +117,7 @@ impl MassTable {
     /// Returns the log-probability of a row's anchor. Listed tokens are committed with a gap of 0,
     /// so their entries are replaced with their exact values.
     #[must_use]
-    pub fn anchor_logprob(&self, row: &ScoredRow) -> f64 {
+    pub(crate) fn anchor_logprob(&self, row: &ScoredRow) -> f64 {
         let join = |[low, high]: [u32; 2]| u64::from(low) + (u64::from(high) << MASS_LIMB_LOG);
         let listed = join(self.limbs(0)) * row.list.tokens().count() as u64;
         let unlisted = join(row.mass).saturating_sub(listed) as f64 / MASS_ONE as f64;
@@ -136,7 +136,7 @@ impl MassTable {
     /// Returns a bound in nats on the distance of a proved log-probability from that of the
     /// integer logits: half a row of the table, plus the rounding of `logits` entries.
     #[must_use]
-    pub fn error_bound(&self, logits: usize) -> f64 {
+    pub(crate) fn error_bound(&self, logits: usize) -> f64 {
         let half_row = f64::from((1u32 << (MASS_GAP_LOGS[0] - 1)) + 1);
         let in_nats = half_row / f64::from(1u32 << self.fraction);
         in_nats + logits as f64 / MASS_ONE as f64

@@ -9,7 +9,7 @@ use std::fmt;
 /// The largest top-k. One 16-bit limb of this many gaps adds up to less than p.
 pub const MAX_TOP_K: u32 = 1 << 15;
 /// The top-k that applies if only top-p or min-p is given.
-pub const DEFAULT_TOP_K: u32 = MAX_TOP_K;
+pub(crate) const DEFAULT_TOP_K: u32 = MAX_TOP_K;
 /// The largest top-k whose candidates are all listed. Beyond it, lists [grow](Truncation::grows).
 pub const MAX_FULL_TOP_K: u32 = 100;
 /// Fixed-point scale of top-p.

@@ -22,4 +22,4 @@ pub use verify::{GroupInstance, VerifiedGroup, opening_fork};
 pub(super) use verify::{verify_groups, verify_opening, verify_spans};
 
 /// The format number in the header of a proof with layer groups.
-pub const GROUPS_PROOF_VERSION: u32 = 4;
+pub(crate) const GROUPS_PROOF_VERSION: u32 = 4;

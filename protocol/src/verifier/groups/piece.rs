@@ -140,7 +140,7 @@ impl Group {
     ///
     /// # Errors
     /// [`BytesError`] for truncated or non-canonical bytes.
-    pub fn read_boundaries(
+    pub(crate) fn read_boundaries(
         &self,
         reader: &mut Reader<'_>,
         model: &Registered,

@@ -20,7 +20,7 @@ use crate::verifier::statement::LazyStatement;
 /// The result of verifying a fork whose claims remain to be opened.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct BatchedFork {
+pub(crate) struct BatchedFork {
     /// The closing digest, which commits to the fork's whole transcript.
     pub digest: Digest,
     /// The segment's batched claim.
@@ -37,7 +37,7 @@ pub struct BatchedFork {
 /// The root must have been absorbed before the seed, and the neighbouring segments must use the
 /// same boundary values. The segment is valid only if `opening::verify_masked_all` accepts the
 /// returned claim: until then, none of its equations has been checked.
-pub fn verify_batched_fork<S: HashSuite>(
+pub(crate) fn verify_batched_fork<S: HashSuite>(
     model: &Registered,
     statement: &LazyStatement,
     seeds: ForkSeeds,

@@ -12,5 +12,3 @@ mod tree;
 pub use oracles::{GroupOracles, LinkTree};
 pub(super) use tree::verify_oracles;
 pub use tree::{MAX_PACKED_ROWS, TreeLayout, is_packed, leaves, part, parts, verify_tree};
-
-pub use super::ungrouped::JOINT_PROOF_VERSION;

@@ -96,7 +96,11 @@ pub fn combined_bits(params: &OpeningParams, oracles: usize) -> Vec<ChallengeBit
 /// one-time masks (pads). `equations` is the number of equations between padded values, and `pads`
 /// is an upper bound on the number of pads.
 #[must_use]
-pub fn masked_bits(shape: &OpeningShape, equations: usize, pads: usize) -> Vec<ChallengeBits> {
+pub(crate) fn masked_bits(
+    shape: &OpeningShape,
+    equations: usize,
+    pads: usize,
+) -> Vec<ChallengeBits> {
     let mut challenges = masked_fork_bits(shape, equations, pads);
     challenges.extend(masked_all_bits(&shape.params, 1, shape.oracles.len()));
     challenges

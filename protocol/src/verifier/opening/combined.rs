@@ -37,7 +37,7 @@ pub fn verify_combined<M: QueryMachine>(
 /// # Soundness
 /// As [`verify_combined`]. The layout must be the registration's, and `reduced` must list all
 /// oracles of a joint tree in the tree's order.
-pub fn verify_combined_in<M: QueryMachine>(
+pub(crate) fn verify_combined_in<M: QueryMachine>(
     transcript: &mut Transcript<M>,
     params: &OpeningParams,
     layout: TreeLayout,

@@ -235,7 +235,7 @@ impl BatchedSegment {
     /// Returns, for each oracle, the coefficients of its committed rows in the sum of the vectors
     /// with these weights, one per vector.
     #[must_use]
-    pub fn row_coefficients(&self, weights: &[QM31]) -> Vec<Vec<QM31>> {
+    pub(crate) fn row_coefficients(&self, weights: &[QM31]) -> Vec<Vec<QM31>> {
         let weight = |i: usize| weights.get(i).copied().unwrap_or_default();
         let coefficients = |(i, oracle): (usize, &ReducedOracle<Affine>)| {
             let rows = &oracle.residual.coefficients;

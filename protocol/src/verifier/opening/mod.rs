@@ -22,9 +22,11 @@ mod proof;
 mod queries;
 mod shape;
 
-pub use bits::{combined_bits, masked_bits, opening_bits, row_bits};
+pub(crate) use bits::masked_bits;
+pub use bits::{combined_bits, opening_bits, row_bits};
 pub(super) use bits::{masked_all_bits, masked_fork_bits, query_bits, stretched_bits};
-pub use combined::{verify_combined, verify_combined_in};
+pub use combined::verify_combined;
+pub(crate) use combined::verify_combined_in;
 pub(super) use masked::verify_masked_in;
 pub use masked::{
     BatchedClaim, BatchedSegment, FRESH_ROWS, MaskedClaims, fresh_coefficients, vector_weights,
@@ -34,9 +36,9 @@ pub use masked_all::{draw_segment_weights, read_masked_all, verify_masked_all};
 pub use proof::{CombinedProof, GrindingRound, OpeningProof, TreeOpening};
 pub use queries::{Folding, Queries, QueryMachine, WeightedTree};
 pub use shape::{
-    CLEAR_LOG, Claim, Form, MAX_ORACLES, MAX_POW, MAX_QUERIES, MAX_ROWS, OpeningParams,
-    OpeningShape, OracleClaim, OracleClaimOn, OracleShape, ReducedOracle, ReducedOracleOn,
-    Residual, STEP, absorb_all, absorb_statement, label, row_vars,
+    Claim, Form, MAX_ORACLES, MAX_POW, MAX_ROWS, OpeningParams, OpeningShape, OracleClaim,
+    OracleClaimOn, OracleShape, ReducedOracle, ReducedOracleOn, Residual, STEP, absorb_all,
+    absorb_statement, label, row_vars,
 };
 
 use super::merkle::MerkleError;
@@ -180,7 +182,7 @@ type ReducedOracleFor<M, V> = ReducedOracle<
 ///
 /// # Soundness
 /// As [`verify_row_step`].
-pub fn reduce_rows<M: Machine, V: Value<M::Element>>(
+pub(crate) fn reduce_rows<M: Machine, V: Value<M::Element>>(
     transcript: &mut Transcript<M>,
     params: &OpeningParams,
     oracles: &[OracleClaim<V::Form, M::Element, M::Digest>],

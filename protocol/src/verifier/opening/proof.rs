@@ -122,7 +122,10 @@ impl OpeningProof {
     ///
     /// # Errors
     /// As [`Self::read`].
-    pub fn read_masked(reader: &mut Reader<'_>, shape: &OpeningShape) -> Result<Self, BytesError> {
+    pub(crate) fn read_masked(
+        reader: &mut Reader<'_>,
+        shape: &OpeningShape,
+    ) -> Result<Self, BytesError> {
         let rows = Self::read_rows(reader, shape)?.rows;
         let mut counts = shape.row_counts();
         counts

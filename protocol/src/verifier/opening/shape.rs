@@ -16,17 +16,17 @@ use crate::verifier::value;
 pub const STEP: u32 = 3;
 /// The message is sent in the clear once it has at most `2^CLEAR_LOG` entries, after a multiple of
 /// [`STEP`] folds.
-pub const CLEAR_LOG: u32 = 4;
+pub(crate) const CLEAR_LOG: u32 = 4;
 /// Maximum number of rows in one oracle, which bounds the size of a leaf.
 pub const MAX_ROWS: usize = 1 << 22;
 /// Maximum number of oracles in one opening.
 pub const MAX_ORACLES: usize = 1 << 12;
 /// Maximum number of queries, far above what any code rate needs.
-pub const MAX_QUERIES: usize = 1 << 10;
+pub(crate) const MAX_QUERIES: usize = 1 << 10;
 /// Maximum number of grinding bits. A prover could not find more in reasonable time.
 pub const MAX_POW: u32 = 40;
 /// Maximum number of symbols in a salt, which is about the size of a digest.
-pub const MAX_SALT: u32 = 8;
+pub(crate) const MAX_SALT: u32 = 8;
 
 /// Registered parameters of every opening of a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -204,7 +204,7 @@ pub struct OracleShape {
 impl OracleShape {
     /// Returns the number of rounds of the row sumcheck.
     #[must_use]
-    pub fn row_rounds(&self) -> u32 {
+    pub(crate) fn row_rounds(&self) -> u32 {
         match self.form {
             Form::Point => 0,
             Form::Tiles => row_vars(self.rows),
@@ -305,7 +305,7 @@ impl OpeningShape {
 /// Transcript labels of the opening, one per step.
 pub mod label {
     /// The opening's statement: parameters, roots and claims.
-    pub const STATEMENT: &str = "opening";
+    pub(crate) const STATEMENT: &str = "opening";
     /// The statement of an aggregated opening of all segments: parameters and number of oracles.
     pub const ALL: &str = "opening/all";
     /// Row sumcheck of a Tiles claim: round polynomial.
@@ -472,7 +472,7 @@ impl<E: Element> Residual<E, E> {
     /// Returns the slot weights `w'(slot)` of a Tiles claim after its row variables are bound to
     /// `beta`.
     #[must_use]
-    pub fn slot_weights(weights: &[E], slots_log: u32, beta: &[E]) -> Vec<E> {
+    pub(crate) fn slot_weights(weights: &[E], slots_log: u32, beta: &[E]) -> Vec<E> {
         let mut out = vec![E::ZERO; 1 << slots_log];
         for (row, row_weights) in weights.chunks(1 << slots_log).enumerate() {
             let row_coefficient = eq_at_index(row, beta);

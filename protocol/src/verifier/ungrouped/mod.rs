@@ -19,8 +19,9 @@ mod single_group;
 mod size;
 mod soundness;
 
+pub(crate) use registration::JOINT_PROOF_VERSION;
 pub(super) use registration::JOINT_TRAILER;
-pub use registration::{JOINT_PROOF_VERSION, Ungrouped, former_registration};
+pub use registration::{Ungrouped, former_registration};
 pub use segment_opening::check_supported;
 pub use segment_opening::{
     verify_own_opening, verify_padded, verify_rows, verify_segment, verify_segment_opening,

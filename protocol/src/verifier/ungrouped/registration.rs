@@ -13,7 +13,7 @@ use std::ops::Range;
 
 /// The format number in the header of a proof for a joint registration. Transcripts still absorb
 /// [`crate::PROTOCOL_VERSION`], together with the registration that determines the format.
-pub const JOINT_PROOF_VERSION: u32 = 3;
+pub(crate) const JOINT_PROOF_VERSION: u32 = 3;
 /// The last bytes of a registration of format 3. They follow its segment digests.
 pub(in crate::verifier) const JOINT_TRAILER: [u8; 4] = *b"JNT1";
 

@@ -20,7 +20,7 @@ pub fn now() -> u64 {
 ///
 /// # Errors
 /// Fails on an unsupported directive.
-pub fn strftime(seconds: u64, format: &str) -> Result<String, Error> {
+pub(crate) fn strftime(seconds: u64, format: &str) -> Result<String, Error> {
     let mut out = String::new();
     let mut chars = format.chars().peekable();
     while let Some(ch) = chars.next() {

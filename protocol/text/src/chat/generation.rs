@@ -9,7 +9,7 @@ const TAG_REPLACEMENTS: [(&str, &str); 2] = [("generation", "with"), ("endgenera
 
 /// Replaces the generation tags in a template. String literals, comments and raw blocks are left
 /// unchanged.
-pub fn replace_generation_tags(template: &str) -> Cow<'_, str> {
+pub(crate) fn replace_generation_tags(template: &str) -> Cow<'_, str> {
     if !template.contains(TAG_REPLACEMENTS[1].0) {
         return Cow::Borrowed(template);
     }

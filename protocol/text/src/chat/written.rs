@@ -21,7 +21,7 @@ pub enum Keep {
 
 /// A list or an object, with the text that it was read from.
 #[derive(Debug)]
-pub struct Written {
+pub(crate) struct Written {
     pub text: String,
     value: Value,
 }

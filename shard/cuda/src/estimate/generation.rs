@@ -49,7 +49,7 @@ impl GenerationMode {
 
     /// Returns the mode that finishes a typical answer sooner, given the speed of an all-reduce.
     #[must_use]
-    pub fn fastest_over(
+    pub(crate) fn fastest_over(
         spec: &GpuSpec,
         model: &Int16Model,
         gpus: usize,

@@ -16,7 +16,7 @@ mod spec;
 
 pub use generation::{GenerationMode, GenerationRoute, GenerationStage, PassEstimate};
 pub use link::{Link, gather_time, upload_time};
-pub use range::{BANDWIDTH_SLOWDOWN, PROVING_SLOWDOWN, TimeRange};
+pub use range::{PROVING_SLOWDOWN, TimeRange};
 pub use sample_group::{GroupEvent, SampleGroup, ShapeError, prove_group_alone};
 pub use sample_text::{SampleSize, SampleText};
 pub use spec::{DEFAULT_BUDGET_BYTES, GpuSpec};

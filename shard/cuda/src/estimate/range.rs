@@ -12,7 +12,7 @@ pub const PROVING_SLOWDOWN: f64 = 2.6;
 /// sequence, PyTorch's gpt-fast reports 1,135 GB/s on each of eight A100s for Llama 2 70B, and
 /// 1,482 on two; the model assumes 1,704. Those figures include the small kernels and all-reduces,
 /// which the model prices in addition.
-pub const BANDWIDTH_SLOWDOWN: f64 = 1.5;
+pub(crate) const BANDWIDTH_SLOWDOWN: f64 = 1.5;
 
 /// An estimated time in seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize, Serialize)]

@@ -191,7 +191,11 @@ pub(super) struct DeviceAllocation<D: Device> {
 
 impl<D: Device> DeviceAllocation<D> {
     /// Copies a range with [`Device::copy_from`].
-    pub fn copy_to(&self, range: Range<usize>, to: &Location<'_, D>) -> Result<bool, DeviceError> {
+    pub(crate) fn copy_to(
+        &self,
+        range: Range<usize>,
+        to: &Location<'_, D>,
+    ) -> Result<bool, DeviceError> {
         let from = Location::new(&*self.device, &self.memory, range.start);
         to.device.copy_from(to.memory, to.offset, from, range.len())
     }

@@ -283,7 +283,7 @@ impl Drop for CountedBytes {
 pub(super) struct Address(pub u64);
 
 impl Address {
-    pub const NULL: Self = Self(0);
+    pub(crate) const NULL: Self = Self(0);
 }
 
 /// The size of a launch.
@@ -296,7 +296,7 @@ pub(super) struct Grid {
 
 impl Grid {
     /// Returns a grid with at least one thread for each of `count` elements.
-    pub fn for_elements(count: usize) -> Self {
+    pub(crate) fn for_elements(count: usize) -> Self {
         let threads = block_threads(count);
         Self {
             blocks: count.div_ceil(threads),
@@ -306,7 +306,7 @@ impl Grid {
     }
 
     /// Returns a grid of blocks that each reduce `count` elements.
-    pub fn for_reductions(blocks: usize, count: usize) -> Self {
+    pub(crate) fn for_reductions(blocks: usize, count: usize) -> Self {
         let threads = (count.div_ceil(kernels::ELEMENTS_PER_THREAD))
             .next_multiple_of(kernels::WARP)
             .clamp(kernels::WARP, kernels::REDUCTION_THREADS);

@@ -18,7 +18,7 @@ use std::ops::Range;
 
 /// Most rows of a pass that is replayed as a graph. The kernels of a larger pass run for longer
 /// than their launches take, and its shape seldom repeats.
-pub const MAX_GRAPH_ROWS: usize = 64;
+pub(crate) const MAX_GRAPH_ROWS: usize = 64;
 
 /// The input of a pass through one part.
 pub(super) enum Input<'a> {
@@ -75,14 +75,14 @@ impl PartialPass<'_> {
 
     /// Returns the indices of the requests in the order of the head's rows. Those that want logits
     /// come first, so that their logits are one download.
-    pub fn head_order(&self) -> Vec<usize> {
+    pub(crate) fn head_order(&self) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.requests.len()).collect();
         order.sort_by_key(|&index| !self.requests[index].wants_logits);
         order
     }
 
     /// Returns the number of requests that want logits.
-    pub fn logit_rows(&self) -> usize {
+    pub(crate) fn logit_rows(&self) -> usize {
         self.requests.iter().filter(|it| it.wants_logits).count()
     }
 
@@ -114,7 +114,7 @@ pub(super) struct PassShape {
 impl PassShape {
     /// Returns what identifies the launches of this pass in a workspace, after this many evictions
     /// of weights, unless the pass is too large for a graph.
-    pub fn graph_key(&self, workspace: &Buffer, evictions: u64) -> Option<Vec<u64>> {
+    pub(crate) fn graph_key(&self, workspace: &Buffer, evictions: u64) -> Option<Vec<u64>> {
         let mut key = vec![
             workspace.at(0).0,
             evictions,
@@ -265,7 +265,12 @@ impl<'a> InputLayout<'a> {
 
     /// Returns a copy of an upload with the page table of one GPU, whose `caches` must have the
     /// pages of all rows.
-    pub fn with_pages(&self, upload: &[u8], pass: &PartialPass<'_>, caches: &Caches) -> Vec<u8> {
+    pub(crate) fn with_pages(
+        &self,
+        upload: &[u8],
+        pass: &PartialPass<'_>,
+        caches: &Caches,
+    ) -> Vec<u8> {
         let mut upload = upload.to_vec();
         for (sequence, cache) in pass.caches().iter().enumerate() {
             let pages = caches[cache].iter().take(self.shape.pages);

@@ -53,12 +53,12 @@ impl Dimensions {
         self.query_heads * self.head_dim
     }
 
-    pub const fn key_width(self) -> usize {
+    pub(crate) const fn key_width(self) -> usize {
         self.kv_heads * self.head_dim
     }
 
     /// Returns the size of a page of a KV cache with this many layers.
-    pub const fn page_bytes(self, layers: usize) -> usize {
+    pub(crate) const fn page_bytes(self, layers: usize) -> usize {
         layers * self.kv_heads * 2 * PAGE_POSITIONS * self.padded_dim * size_of::<i16>()
     }
 }

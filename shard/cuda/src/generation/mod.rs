@@ -36,7 +36,7 @@ mod workspace;
 pub(crate) use check::matches_cpu_together;
 pub use generator::Generator;
 pub use gpu::{GenerationGpu, GpuSet};
-pub use inputs::MAX_GRAPH_ROWS;
+pub(crate) use inputs::MAX_GRAPH_ROWS;
 pub use kernels::{kernel_names, text};
 pub use placement::{Parallelism, Placement, Share};
 pub use slice::Slice;

@@ -67,7 +67,7 @@ pub(super) struct Mix {
 impl Launcher<'_> {
     /// Projects the layer's norm for its gate. This comes first, because later steps reuse the
     /// norm's memory.
-    pub fn project_gate(
+    pub(crate) fn project_gate(
         &self,
         layer: &Layer<'_>,
         gate: &GateLayout,
@@ -79,7 +79,7 @@ impl Launcher<'_> {
     }
 
     /// Writes the input of the output projection. A gate must have been projected.
-    pub fn split_mix(
+    pub(crate) fn split_mix(
         &self,
         layer: &Layer<'_>,
         mix: &Mix,

@@ -120,7 +120,11 @@ impl Part {
 
     /// Adds pages to a cache until it has room for `positions` positions. One that was swapped out
     /// returns to the GPUs.
-    pub fn grow_cache(&mut self, cache: CacheId, positions: usize) -> Result<(), DeviceError> {
+    pub(crate) fn grow_cache(
+        &mut self,
+        cache: CacheId,
+        positions: usize,
+    ) -> Result<(), DeviceError> {
         let first = self.segments.start;
         for rank in &mut self.ranks {
             let pages = rank.caches.entry(cache).or_default();
@@ -167,12 +171,12 @@ impl Part {
     }
 
     /// Returns the caches on the GPUs, each with the time at which it was last written.
-    pub const fn written_at(&self) -> &BTreeMap<CacheId, Instant> {
+    pub(crate) const fn written_at(&self) -> &BTreeMap<CacheId, Instant> {
         &self.written_at
     }
 
     /// Moves a cache to host memory, where it stays until its sequence continues.
-    pub fn swap_out(&mut self, cache: CacheId) -> Result<(), DeviceError> {
+    pub(crate) fn swap_out(&mut self, cache: CacheId) -> Result<(), DeviceError> {
         let length = self.lengths.get(&cache).copied().unwrap_or(0);
         for rank in &mut self.ranks {
             rank.swap_out(cache, length)?;
@@ -194,7 +198,7 @@ impl Part {
     }
 
     /// Frees the weights and the activations, and returns the KV caches.
-    pub fn into_caches(self) -> SlicedCaches {
+    pub(crate) fn into_caches(self) -> SlicedCaches {
         SlicedCaches {
             ranks: self.ranks,
             lengths: self.lengths,

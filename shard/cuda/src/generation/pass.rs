@@ -135,7 +135,7 @@ impl Launcher<'_> {
     }
 
     /// Returns the address of those accumulators: if possible, where an all-reduce needs no copy.
-    pub fn branch_sums(&self) -> Address {
+    pub(crate) fn branch_sums(&self) -> Address {
         let direct = self
             .gpu
             .sum_buffer(self.branch_sum_count() * size_of::<u32>());
@@ -364,7 +364,7 @@ impl Launcher<'_> {
         self.multiply_into(weights, planes, digits, columns, out)
     }
 
-    pub fn multiply_into(
+    pub(crate) fn multiply_into(
         &self,
         weights: &Buffer,
         planes: Planes,

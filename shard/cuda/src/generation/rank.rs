@@ -87,7 +87,7 @@ impl Rank {
     }
 
     /// Moves the first `length` entries of a cache to the host.
-    pub fn swap_out(&mut self, cache: CacheId, length: usize) -> Result<(), DeviceError> {
+    pub(crate) fn swap_out(&mut self, cache: CacheId, length: usize) -> Result<(), DeviceError> {
         if self.page_bytes > 0 {
             let starts = (0..length).step_by(PAGE_POSITIONS).enumerate();
             let pages = starts.map(|(i, start)| self.download_page(cache, i, length - start));
@@ -98,7 +98,7 @@ impl Rank {
     }
 
     /// Returns a page of a cache, with zeros after its first `slots` positions.
-    pub fn download_page(
+    pub(crate) fn download_page(
         &self,
         cache: CacheId,
         index: usize,

@@ -176,7 +176,7 @@ impl<'a> Workspace<'a> {
     }
 
     /// Returns the size of a new buffer for this pass.
-    pub const fn bytes_with_slack(&self) -> usize {
+    pub(crate) const fn bytes_with_slack(&self) -> usize {
         self.bytes + self.bytes / SLACK_DIVISOR
     }
 
@@ -187,7 +187,7 @@ impl<'a> Workspace<'a> {
     }
 
     /// Writes the pass's inputs into `buffer`: the `upload`, and any state of the previous GPU.
-    pub fn write_inputs(
+    pub(crate) fn write_inputs(
         &self,
         buffer: &Buffer,
         upload: &[u8],

@@ -52,7 +52,7 @@ fn check_version((major, minor): (u32, u32)) -> Result<(u32, u32), DeviceError> 
 ///
 /// # Errors
 /// [`DeviceError::Driver`] if the compiler's major version is newer than the driver's.
-pub fn check_driver(compiler: (u32, u32), driver: u32) -> Result<(), DeviceError> {
+pub(crate) fn check_driver(compiler: (u32, u32), driver: u32) -> Result<(), DeviceError> {
     if compiler.0 > cuda_version(driver).0 {
         Err(newer_than_driver(compiler, driver, "cannot run its code"))
     } else {

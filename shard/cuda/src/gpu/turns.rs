@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 /// The time of a prover without a backlog, as a fraction of the time of the passes. It slows tokens
 /// by a third. The switches and the copies that run alongside add to that.
-pub const PROVING_SHARE: f64 = 1.0 / 3.0;
+pub(crate) const PROVING_SHARE: f64 = 1.0 / 3.0;
 /// Most operations that the prover has queued while generation is active: one that runs, and one
 /// that keeps the GPU busy while the host queues the next.
 pub const QUEUED_OPERATIONS: usize = 2;

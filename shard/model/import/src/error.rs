@@ -269,7 +269,7 @@ pub fn unsupported_weights_hint<'a>(
 /// Name of the file that marks a folder as a PEFT adapter.
 pub const ADAPTER_FILE: &str = "adapter_config.json";
 /// Error text for an adapter where only a whole model can be read.
-pub const ADAPTER_HINT: &str = "holds an adapter (adapter_config.json), which is merged into its base \
+pub(crate) const ADAPTER_HINT: &str = "holds an adapter (adapter_config.json), which is merged into its base \
                                 model only on one machine: register it without --coordinator, and \
                                 upload it with `obelysk model push`. Or merge the two first, with \
                                 peft's `merge_and_unload`, and save the tokenizer beside it";

@@ -71,7 +71,7 @@ impl StreamPair {
 
     /// Runs one layer of both models, and returns the cosine similarity of the two streams after
     /// it.
-    pub fn run_layer(&mut self, layer: &LayerPair<'_>) -> Result<f64, FidelityError> {
+    pub(crate) fn run_layer(&mut self, layer: &LayerPair<'_>) -> Result<f64, FidelityError> {
         let tokens = self.input.tokens();
         self.integer = integer::layer(
             layer.descriptor,

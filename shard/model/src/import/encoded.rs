@@ -111,7 +111,7 @@ impl FileTensor {
     }
 
     /// Returns one of the equal tensors that are stored one after another, starting with this one.
-    pub fn nth_in_stack(&self, index: usize) -> Self {
+    pub(crate) fn nth_in_stack(&self, index: usize) -> Self {
         Self {
             start: self.start + (index * self.stored_rows * self.row_bytes) as u64,
             ..self.clone()

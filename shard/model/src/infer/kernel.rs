@@ -4,7 +4,6 @@
 //! In a model that passed the registration check, every value fits in i32. Additions wrap on
 //! overflow, so an unchecked model gives wrong numbers but never panics.
 
-use super::multiplier;
 use crate::vector::dot_products;
 use crate::vector::panels::{Panels, Products};
 use crate::weights::Matrix;
@@ -23,8 +22,7 @@ const INPUTS_PER_BLOCK: usize = 32;
 /// Computes the matrix product `out[n][t] = sum_k matrix[n][k] x[k][t]`, for output `n`, input `k`
 /// and token `t`.
 pub fn accumulate(matrix: &Matrix, x: &[i16], t_pad: usize) -> Vec<i32> {
-    multiplier::product(matrix, x, t_pad)
-        .unwrap_or_else(|| accumulate_inputs(matrix, 0..matrix.inputs, x, t_pad))
+    accumulate_inputs(matrix, 0..matrix.inputs, x, t_pad)
 }
 
 /// Like [`accumulate`], on the CPU and for the part of the matrix that has the inputs `range`.

@@ -21,7 +21,6 @@ mod forward;
 mod generate;
 pub mod int16;
 mod kernel;
-pub mod multiplier;
 mod offloaded;
 mod prefix_cache;
 pub mod products;

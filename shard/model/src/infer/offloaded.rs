@@ -58,7 +58,13 @@ impl<'d> OffloadedSequences<'d> {
     /// Starts the empty sequence `to` with `ids`: the resumable ones of the `shared` tokens with which
     /// the sequence `from` begins. Returns whether that worked. A failure that lasts is reported by the
     /// next step.
-    pub fn copy_prefix(&mut self, from: usize, to: usize, ids: &[u32], shared: usize) -> bool {
+    pub(crate) fn copy_prefix(
+        &mut self,
+        from: usize,
+        to: usize,
+        ids: &[u32],
+        shared: usize,
+    ) -> bool {
         if self.is_on_cpu {
             return true;
         }

@@ -75,7 +75,7 @@ impl PrefixCache {
     }
 
     /// Counts this many more tokens for each retained sequence.
-    pub fn with_state_tokens(self, state_tokens: usize) -> Self {
+    pub(crate) fn with_state_tokens(self, state_tokens: usize) -> Self {
         Self {
             state_tokens,
             ..self

@@ -120,7 +120,7 @@ impl Sequences {
 
     /// Starts the empty sequence `to` with the first `positions` of the sequence `from`. Those must be
     /// the resumable ones of the `shared` positions that both have in common.
-    pub fn copy_prefix(&mut self, from: usize, to: usize, positions: usize, shared: usize) {
+    pub(crate) fn copy_prefix(&mut self, from: usize, to: usize, positions: usize, shared: usize) {
         for layer in &mut self.recurrent {
             layer[to] = layer[from].forked(shared);
         }
@@ -135,7 +135,7 @@ impl Sequences {
     }
 
     /// Records that a value left its calibrated range.
-    pub fn mark_overflow(&mut self, sequence: usize, position: u32, kind: Overflow) {
+    pub(crate) fn mark_overflow(&mut self, sequence: usize, position: u32, kind: Overflow) {
         self.overflows
             .entry(sequence)
             .or_default()
@@ -199,7 +199,7 @@ impl Sequences {
 
     /// Advances the sequence lengths. Call this once every layer has cached the tokens' keys and
     /// values.
-    pub fn advance_lengths(&mut self, tokens: &[InputToken]) {
+    pub(crate) fn advance_lengths(&mut self, tokens: &[InputToken]) {
         for token in tokens {
             self.lengths[token.sequence] = self.lengths[token.sequence].map(|length| length + 1);
         }
@@ -215,12 +215,12 @@ impl Sequences {
     }
 
     /// Returns a layer's KV caches, indexed by sequence and KV head.
-    pub fn layer_caches(&mut self, layer: usize) -> &mut [Vec<KvHeadCache>] {
+    pub(crate) fn layer_caches(&mut self, layer: usize) -> &mut [Vec<KvHeadCache>] {
         &mut self.caches[layer]
     }
 
     /// Like [`Self::layer_caches`], with the recurrent states.
-    pub fn all_layer_caches(&mut self, layer: usize) -> LayerCaches<'_> {
+    pub(crate) fn all_layer_caches(&mut self, layer: usize) -> LayerCaches<'_> {
         LayerCaches {
             keys: &mut self.caches[layer],
             recurrent: &mut self.recurrent[layer],

@@ -110,13 +110,6 @@ impl MemoryBudget {
         self.bytes / 6
     }
 
-    /// Returns the budget for the state that segments keep between the steps of the aggregated
-    /// opening, the single opening that all nodes compute together in mode 2.
-    #[must_use]
-    pub const fn aggregated_bytes(self) -> usize {
-        self.bytes / 24
-    }
-
     /// Returns the reserve that is never given to caches or work items. It covers KV caches,
     /// connections and the allocator's unused space.
     #[must_use]
@@ -136,13 +129,10 @@ mod tests {
             MemoryBudget::of_node(1).total_bytes() / 4
         );
         let budget = MemoryBudget::new(24 << 30);
-        let cached = budget.generation_bytes()
-            + budget.weight_bytes()
-            + budget.committed_bytes()
-            + budget.aggregated_bytes();
+        let cached = budget.generation_bytes() + budget.weight_bytes() + budget.committed_bytes();
         assert_eq!(
             (budget.generation_bytes(), budget.total_bytes() - cached),
-            (12 << 30, 3 << 30)
+            (12 << 30, 4 << 30)
         );
     }
 }

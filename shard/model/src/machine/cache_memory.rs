@@ -246,7 +246,7 @@ impl MemoryClaim {
 
     /// Returns whether the cache that holds this claim must shrink.
     #[must_use]
-    pub fn is_in_excess(&self) -> bool {
+    pub(crate) fn is_in_excess(&self) -> bool {
         self.bytes > 0 && self.memory.excess_bytes(self.purpose) > 0
     }
 

@@ -110,7 +110,7 @@ impl DiskBudget {
 
     /// Like [`Self::claim`], but evicts no codewords.
     #[must_use]
-    pub fn claim_unused(&self, bytes: u64) -> Option<DiskClaim> {
+    pub(crate) fn claim_unused(&self, bytes: u64) -> Option<DiskClaim> {
         self.claim_evicting(bytes, |_| false)
     }
 

@@ -37,7 +37,7 @@ impl Feedback {
     }
 
     /// Like [`Self::new`], with another value in place of [`DAMPING`].
-    pub fn with_damping(covariance: &[f64], inputs: usize, damping: f64) -> Self {
+    pub(crate) fn with_damping(covariance: &[f64], inputs: usize, damping: f64) -> Self {
         let mut h = covariance.to_vec();
         let trace: f64 = (0..inputs).map(|k| h[k * inputs + k]).sum();
         let damping = (trace / inputs.max(1) as f64 * damping).max(1e-12);
@@ -67,13 +67,13 @@ impl Feedback {
 
     /// Returns the trace of D: the total input variance that feedback cannot compensate for. It
     /// determines how much rounding errors affect the outputs.
-    pub fn residual_variance(&self) -> f64 {
+    pub(crate) fn residual_variance(&self) -> f64 {
         self.columns.iter().step_by(self.inputs + 1).sum()
     }
 
     /// Rounds up to [`LANES`] rows to int8, each in units of its step, and writes them to `out` one
     /// after another.
-    pub fn round_int8(&self, rows: &[&[f64]], steps: &[f64], out: &mut [i8]) {
+    pub(crate) fn round_int8(&self, rows: &[&[f64]], steps: &[f64], out: &mut [i8]) {
         if self.columns.is_empty() {
             let outputs = out.chunks_exact_mut(self.inputs);
             for ((row, &step), out) in rows.iter().zip(steps).zip(outputs) {
@@ -96,7 +96,7 @@ impl Feedback {
 
     /// Rounds several rows in place to integers of magnitude at most `max_weight`. `rows[k][lane]`
     /// is weight `k` of row `lane`.
-    pub fn round_rows(&self, rows: &mut [[f64; LANES]], max_weight: f64) {
+    pub(crate) fn round_rows(&self, rows: &mut [[f64; LANES]], max_weight: f64) {
         self.propagate_errors(rows, |_, _, target| {
             target.round_ties_even().clamp(-max_weight, max_weight)
         });

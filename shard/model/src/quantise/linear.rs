@@ -57,7 +57,7 @@ impl FoldedLinear {
     /// Creates a layer that follows a norm, and folds in the norm's gain and bias. `unit` is the
     /// real value of one step of the norm's output before its gain, and `moments` holds the mean
     /// and covariance of the inputs over the calibration text.
-    pub fn after_norm(
+    pub(crate) fn after_norm(
         linear: &LinearView<'_>,
         norm: &NormView<'_>,
         unit: f64,
@@ -84,7 +84,7 @@ impl FoldedLinear {
     }
 
     /// Creates a layer whose inputs share one scale. `unit` is the real value of one input step.
-    pub fn after_scale(linear: &LinearView<'_>, unit: f64, moments: &Moments) -> Self {
+    pub(crate) fn after_scale(linear: &LinearView<'_>, unit: f64, moments: &Moments) -> Self {
         let bias = linear.bias.iter().map(|&b| f64::from(b)).collect();
         Self::new(linear, bias, moments, unit, |_| unit)
     }
@@ -92,7 +92,7 @@ impl FoldedLinear {
     /// Creates a layer with a separate scale per input. `unit(k)` is the real value of one step of
     /// input `k` as the weights see it, and `moment_unit(k)` is that step in the units of
     /// `moments`. Without moments, weights are rounded without error feedback.
-    pub fn with_input_units(
+    pub(crate) fn with_input_units(
         weight: &[f32],
         inputs: usize,
         bias: Option<&[f32]>,
@@ -183,12 +183,12 @@ impl FoldedLinear {
 
     /// Returns the smallest shift e for which the calibrated accumulators, times `headroom`, fit in
     /// 16 bits.
-    pub fn choose_accumulator_shift(&self, ranges: &Ranges, headroom: f64) -> u8 {
+    pub(crate) fn choose_accumulator_shift(&self, ranges: &Ranges, headroom: f64) -> u8 {
         self.choose_accumulator_shift_in(E_RANGE, ranges, headroom)
     }
 
     /// Like [`Self::choose_accumulator_shift`], but chooses among the `allowed` shifts.
-    pub fn choose_accumulator_shift_in(
+    pub(crate) fn choose_accumulator_shift_in(
         &self,
         mut allowed: RangeInclusive<u8>,
         ranges: &Ranges,
@@ -213,7 +213,7 @@ impl FoldedLinear {
 
     /// Returns the multipliers and biases for output scale `scale(n)` (steps per real unit), or
     /// `None` unless all satisfy `m 2^15 + |b| <= limit`.
-    pub fn fit_row_scales(
+    pub(crate) fn fit_row_scales(
         &self,
         e: u8,
         k: u8,
@@ -242,7 +242,7 @@ impl FoldedLinear {
     /// Returns the real amount by which weight rounding lowered each row's mean output. Adding it
     /// to the biases removes a systematic error that would survive averaging over tokens (bias
     /// correction, Nagel et al. 2019).
-    pub fn mean_rounding_error(&self, data: &[i8], step: impl Fn(usize) -> f64) -> Vec<f64> {
+    pub(crate) fn mean_rounding_error(&self, data: &[i8], step: impl Fn(usize) -> f64) -> Vec<f64> {
         let rows = data
             .chunks_exact(self.inputs)
             .zip(self.weight.chunks_exact(self.inputs))
@@ -260,7 +260,7 @@ impl FoldedLinear {
 
     /// Adds `mean_error` to the integer biases `b`, which have `bias_scale(n)` units per real unit.
     /// The result is clamped so that `m 2^15 + |b| <= limit`.
-    pub fn correct_biases(
+    pub(crate) fn correct_biases(
         &self,
         b: &mut [i32],
         m: &[i32],
@@ -281,7 +281,11 @@ impl FoldedLinear {
     }
 
     /// Like [`Self::round`], for only the rows with these indices.
-    pub fn round_rows(&self, indices: &[usize], step: impl Fn(usize) -> f64 + Sync) -> Vec<i8> {
+    pub(crate) fn round_rows(
+        &self,
+        indices: &[usize],
+        step: impl Fn(usize) -> f64 + Sync,
+    ) -> Vec<i8> {
         let mut data = vec![0i8; indices.len() * self.inputs];
         let batches = data
             .par_chunks_mut(LANES * self.inputs)

@@ -182,7 +182,7 @@ impl<'g> Cursor<'g> {
 
 impl<'g> PostNormEncoder<'g> {
     /// Matches the whole graph.
-    pub fn from_graph(graph: &'g Graph) -> Result<Self, QuantiseError> {
+    pub(crate) fn from_graph(graph: &'g Graph) -> Result<Self, QuantiseError> {
         let mut cursor = Cursor { graph, next: 0 };
         let (embed, word, position, kind) = match cursor.next_node()? {
             (

@@ -105,7 +105,7 @@ impl Fingerprint {
     }
 
     /// Returns the same weights from the file. After `None`, a full read finds out what is wrong.
-    pub fn read_again(&self, path: &Path) -> Option<SegmentWeights> {
+    pub(crate) fn read_again(&self, path: &Path) -> Option<SegmentWeights> {
         let file = self.open(path)?;
         let read = |matrix: &MatrixFingerprint| {
             Some(Matrix {

@@ -119,17 +119,6 @@ struct Generation {
 }
 
 impl Costs {
-    /// Estimates the costs of the float or integer model in `folder`. Returns `None` if its
-    /// configuration or texts cannot be read.
-    #[must_use]
-    pub fn for_folder(folder: &Path, estimate: &ResourceEstimate) -> Option<Self> {
-        Self::for_folder_and_size(
-            folder,
-            estimate,
-            ProofSize::largest(estimate.tokens as usize),
-        )
-    }
-
     /// Like [`Self::for_folder`], for the size that `estimate` was made for.
     #[must_use]
     pub fn for_folder_and_size(

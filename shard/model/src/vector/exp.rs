@@ -26,7 +26,7 @@ const COEFFICIENTS: [f64; 5] = [
 const EXPONENT_OFFSET: f64 = ((1u64 << 52) + 1023) as f64;
 
 /// Replaces every value with its exponential.
-pub fn exp_in_place(values: &mut [f64]) {
+pub(crate) fn exp_in_place(values: &mut [f64]) {
     #[cfg(target_arch = "x86_64")]
     {
         #[target_feature(enable = "avx512f")]

@@ -150,7 +150,7 @@ kernel!(
 #[cfg(target_arch = "x86_64")]
 #[inline]
 #[target_feature(enable = "avx2")]
-pub fn add_eight(sum: __m256i, a: __m256i, b: __m256i) -> __m256i {
+pub(crate) fn add_eight(sum: __m256i, a: __m256i, b: __m256i) -> __m256i {
     _mm256_add_epi32(sum, _mm256_madd_epi16(a, b))
 }
 
@@ -168,7 +168,7 @@ fn eight(v: __m256i) -> i32 {
 #[cfg(target_arch = "x86_64")]
 #[inline]
 #[target_feature(enable = "avx512f,avx512bw")]
-pub fn add_sixteen(sum: __m512i, a: __m512i, b: __m512i) -> __m512i {
+pub(crate) fn add_sixteen(sum: __m512i, a: __m512i, b: __m512i) -> __m512i {
     _mm512_add_epi32(sum, _mm512_madd_epi16(a, b))
 }
 
@@ -177,7 +177,11 @@ pub fn add_sixteen(sum: __m512i, a: __m512i, b: __m512i) -> __m512i {
 #[cfg(target_arch = "aarch64")]
 #[inline]
 #[target_feature(enable = "neon")]
-pub fn add_both([first, last]: [int32x4_t; 2], a: int16x8_t, b: int16x8_t) -> [int32x4_t; 2] {
+pub(crate) fn add_both(
+    [first, last]: [int32x4_t; 2],
+    a: int16x8_t,
+    b: int16x8_t,
+) -> [int32x4_t; 2] {
     [
         vmlal_s16(first, vget_low_s16(a), vget_low_s16(b)),
         vmlal_high_s16(last, a, b),

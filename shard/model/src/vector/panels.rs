@@ -20,9 +20,9 @@ use std::ops::Range;
 /// Number of vectors in a panel. A line is then one cache line and one AVX-512 register.
 pub const LANES: usize = 16;
 /// Number of lines that are bit-packed together. With 16, any bit width fills whole 16-bit words.
-pub const BLOCK_LINES: usize = 16;
+pub(crate) const BLOCK_LINES: usize = 16;
 /// The bit widths for which there are kernels.
-pub const BIT_WIDTHS: [usize; 7] = [9, 10, 11, 12, 13, 14, 16];
+pub(crate) const BIT_WIDTHS: [usize; 7] = [9, 10, 11, 12, 13, 14, 16];
 /// Number of streams over which packed lines are spread. A core reads four sequential streams from
 /// memory faster than one, because the hardware prefetches each of them.
 const STREAMS: usize = 4;
@@ -48,7 +48,7 @@ pub struct Products<'a> {
 
 /// Vectors of the same length, stored as consecutive panels and padded with zeros.
 #[derive(Debug, Default)]
-pub struct Panels {
+pub(crate) struct Panels {
     lines: Vec<Line>,
     vectors: usize,
     lines_per_panel: usize,
@@ -57,12 +57,12 @@ pub struct Panels {
 impl Panels {
     /// Returns whether panels are the faster way to multiply by `vectors` vectors of `length`
     /// values. Rows of odd length cannot be multiplied by panels at all.
-    pub fn suit(vectors: usize, length: usize) -> bool {
+    pub(crate) fn suit(vectors: usize, length: usize) -> bool {
         vectors >= LANES && length > 0 && length.is_multiple_of(2)
     }
 
     /// Creates panels of zeros.
-    pub fn zeros(vectors: usize, length: usize) -> Self {
+    pub(crate) fn zeros(vectors: usize, length: usize) -> Self {
         let lines_per_panel = length.div_ceil(2);
         Self {
             lines: vec![Line::default(); vectors.div_ceil(LANES) * lines_per_panel],
@@ -72,7 +72,7 @@ impl Panels {
     }
 
     /// Creates panels from consecutive vectors of `length` values, padded to `padded_length`.
-    pub fn from_vectors(values: &[i16], length: usize, padded_length: usize) -> Self {
+    pub(crate) fn from_vectors(values: &[i16], length: usize, padded_length: usize) -> Self {
         let mut panels = Self::zeros(values.len() / length, padded_length);
         for (panel, values) in panels.panels_mut().zip(values.chunks(LANES * length)) {
             for (lane, vector) in (0..LANES).zip(values.chunks_exact(length)) {
@@ -89,7 +89,7 @@ impl Panels {
     }
 
     /// Creates panels from the columns of a row-major matrix that has an even number of rows.
-    pub fn from_columns(values: &[i16], columns: usize) -> Self {
+    pub(crate) fn from_columns(values: &[i16], columns: usize) -> Self {
         let mut panels = Self::zeros(columns, values.len() / columns);
         let lines_per_panel = panels.lines_per_panel;
         wide!(
@@ -109,18 +109,18 @@ impl Panels {
     }
 
     /// Returns the lines of each panel.
-    pub fn panels_mut(&mut self) -> impl Iterator<Item = &mut [Line]> {
+    pub(crate) fn panels_mut(&mut self) -> impl Iterator<Item = &mut [Line]> {
         self.lines.chunks_exact_mut(self.lines_per_panel)
     }
 
     /// Sets the number of vectors, which may not need more panels than were created.
-    pub fn set_vector_count(&mut self, vectors: usize) {
+    pub(crate) fn set_vector_count(&mut self, vectors: usize) {
         self.vectors = vectors;
     }
 
     /// Adds the dot product of each of `rows` with each vector to `out`. The rows are consecutive,
     /// and as long as the padded vectors.
-    pub fn add_products(&self, rows: &[i16], out: &mut Products<'_>) {
+    pub(crate) fn add_products(&self, rows: &[i16], out: &mut Products<'_>) {
         InstructionSet::best().add_products(self, rows.as_chunks().0, out);
     }
 }
@@ -135,14 +135,14 @@ fn interleave(even: &[i16], odd: &[i16], line: &mut Line) {
 
 /// The output of [`pack`] for consecutive panels. Line `i` is in stream `i % STREAMS`.
 #[derive(Debug, Default)]
-pub struct PackedLines {
+pub(crate) struct PackedLines {
     /// The streams, padded to the same length.
     lines: Vec<Line>,
 }
 
 impl PackedLines {
     /// Spreads the lines of all parts over the streams.
-    pub fn new(parts: &[&[Line]]) -> Self {
+    pub(crate) fn new(parts: &[&[Line]]) -> Self {
         let stream_len = parts
             .iter()
             .map(|part| part.len())
@@ -163,13 +163,13 @@ impl PackedLines {
         Self { lines }
     }
 
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         size_of_val(&self.lines[..])
     }
 
     /// Returns some blocks of the panel that starts at line `start`.
     #[inline]
-    pub fn panel(&self, start: usize, bits: usize, blocks: Range<usize>) -> PackedPanel<'_> {
+    pub(crate) fn panel(&self, start: usize, bits: usize, blocks: Range<usize>) -> PackedPanel<'_> {
         let stream_len = self.lines.len() / STREAMS;
         let mut streams: [&[Line]; STREAMS] = Default::default();
         for (line, stream) in (start + blocks.start * bits..).zip(&mut streams) {

@@ -22,7 +22,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Waits until a majority of the voters has every published file. The model is usable in any case,
 /// so a failure is only reported.
-pub async fn wait_for_majority(host: &dyn Host, mut dialer: Dialer) {
+pub(crate) async fn wait_for_majority(host: &dyn Host, mut dialer: Dialer) {
     let spinner = host.spinner("copying the model to the other coordinators");
     let outcome = async {
         let contact = dialer.connect().await?;

@@ -192,7 +192,7 @@ impl ClusterClient {
 
     /// Completes a prompt with any decoding on the nodes, and asks `next_mask` for each token's mask.
     /// The completion ends where that has none, or after one of the `end_tokens`.
-    pub fn complete_constrained(
+    pub(crate) fn complete_constrained(
         &self,
         model: &ModelFolder,
         prompt: Prompt,
@@ -480,7 +480,7 @@ pub fn select<'a>(
 
 /// Like [`select`], for scoring. Local weights take precedence over [`GenerateOn`], because the
 /// clusters of earlier releases generate but do not score.
-pub fn select_for_scoring<'a>(
+pub(crate) fn select_for_scoring<'a>(
     remote: Option<&'a ClusterClient>,
     model: &ModelFolder,
 ) -> Result<Option<&'a ClusterClient>, Error> {

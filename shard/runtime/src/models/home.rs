@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 /// Name prefix of the temporary folders in which models are built.
 const STAGING_PREFIX: &str = ".new-";
 /// Name prefix of the folders in which interrupted registrations keep their finished layers.
-pub const UNFINISHED_PREFIX: &str = ".unfinished-";
+pub(crate) const UNFINISHED_PREFIX: &str = ".unfinished-";
 /// Lock file in a staging folder, held by the process that is building the model.
 const LOCK_FILE: &str = "lock";
 /// Subfolder of a staging folder that receives the model being replaced.
@@ -169,7 +169,7 @@ impl HomeFolder {
 
     /// Records that the registration was computed from a source, and gives at most one answer per
     /// input. The record says nothing about which published model it is.
-    pub fn record_checked(&self, model: &ModelFolder) -> Result<(), Error> {
+    pub(crate) fn record_checked(&self, model: &ModelFolder) -> Result<(), Error> {
         for record in self.prepare_check_records(model)? {
             write_atomic(&record, &[])?;
             if let Err(error) = std::fs::remove_file(record.with_extension(WITHOUT_SOURCE))
@@ -182,7 +182,7 @@ impl HomeFolder {
     }
 
     /// Records only that the registration gives at most one answer per input.
-    pub fn record_checked_without_source(&self, model: &ModelFolder) -> Result<(), Error> {
+    pub(crate) fn record_checked_without_source(&self, model: &ModelFolder) -> Result<(), Error> {
         for record in self.prepare_check_records(model)? {
             if !record.is_file() {
                 // In this order, an interruption never records more than was checked.

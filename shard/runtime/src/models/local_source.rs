@@ -120,7 +120,7 @@ impl LocalSource {
     ///
     /// # Errors
     /// Fails if the file is damaged, or holds a model that is not supported.
-    pub fn open_if_file(host: &dyn Host, source: &str) -> Result<Option<Self>, Error> {
+    pub(crate) fn open_if_file(host: &dyn Host, source: &str) -> Result<Option<Self>, Error> {
         let path = Path::new(source);
         let format = FileFormat::of(path).filter(|_| sources::default_name(source).is_none());
         let Some(format) = format else {

@@ -16,7 +16,7 @@ use std::path::Path;
 /// Name of the manifest in a model's folder.
 pub const MANIFEST_FILE: &str = "manifest.json";
 /// Name of the fidelity report in a model's folder.
-pub const FIDELITY_FILE: &str = "fidelity.json";
+pub(crate) const FIDELITY_FILE: &str = "fidelity.json";
 
 /// The parts of a parsed manifest that describe files and their origin.
 #[derive(Debug, Deserialize)]
@@ -95,7 +95,7 @@ fn is_rewritten(source: &Path, name: &str, digest: &str) -> bool {
 
 /// Builds the manifest of a quantised model. It covers the float model in `source`, the files
 /// stored in `dest`, the texts used for quantising and the fidelity report.
-pub fn for_quantised(
+pub(crate) fn for_quantised(
     source: &Path,
     dest: &Path,
     options: &QuantiseOptions,
@@ -121,7 +121,7 @@ pub fn for_quantised(
 
 /// Builds the manifest of a model with hidden weights. It lists only files that reveal nothing
 /// about the weights, because the digest of any other file would let an attacker confirm guesses.
-pub fn for_hidden_weights(source: &Path) -> Result<Vec<u8>, Error> {
+pub(crate) fn for_hidden_weights(source: &Path) -> Result<Vec<u8>, Error> {
     Ok(manifest::from_files(hash_files(
         source,
         is_tokenizer_or_generation_file,
@@ -173,6 +173,6 @@ pub fn file_names(folder: &Path, filter: impl Fn(&str) -> bool) -> Vec<String> {
 }
 
 /// Hashes one file of a model's folder and returns its manifest entry.
-pub fn hash_file(folder: &Path, name: &str) -> Result<FileEntry, Error> {
+pub(crate) fn hash_file(folder: &Path, name: &str) -> Result<FileEntry, Error> {
     FileEntry::read(folder, name).map_err(|e| Error::Read(folder.join(name), e))
 }

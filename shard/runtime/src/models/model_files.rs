@@ -27,7 +27,7 @@ use std::sync::OnceLock;
 pub const TOKENIZER_FILE: &str = "tokenizer.json";
 /// File with an encoder's pre- and post-processing settings, present only if they differ from the
 /// defaults.
-pub const SENTENCE_FILE: &str = "sentence.json";
+pub(crate) const SENTENCE_FILE: &str = "sentence.json";
 /// Files that generation needs besides the weights and tokenizer. They define the chat template,
 /// special tokens and end-of-sequence tokens.
 pub const GENERATION_FILES: [&str; 4] = obelysk_model::manifest::GENERATION_FILES;

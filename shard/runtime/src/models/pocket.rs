@@ -21,7 +21,7 @@ pub const POCKET: &str = "pocket";
 /// A second name for the model, which is free even where `pocket` is a stored int8 decoder.
 pub const POCKET_INT16: &str = "pocket-int16";
 /// The `release` of the model's known id. Its other known ids are those of int8 decoders.
-pub const POCKET_RELEASE: &str = "0.3.0";
+pub(crate) const POCKET_RELEASE: &str = "0.3.0";
 
 /// The model's files, including its calibration and evaluation texts.
 const FILES: [(&str, &[u8]); 7] = [
@@ -49,7 +49,7 @@ pub fn folder(home: &HomeFolder) -> Result<PathBuf, Error> {
 
 /// Returns the shipped fidelity report of the model's int8 weights, if `source` is the unchanged
 /// [`folder`]. A copy elsewhere has none, so registering it measures the report again.
-pub fn shipped_report(home: &HomeFolder, source: &Path) -> Option<Value> {
+pub(crate) fn shipped_report(home: &HomeFolder, source: &Path) -> Option<Value> {
     let is_unchanged = |(name, bytes): &(&str, &[u8])| has_contents(&source.join(name), bytes);
     if source != home.cache().join(POCKET) || !FILES.iter().all(is_unchanged) {
         return None;

@@ -58,7 +58,7 @@ pub fn default_name(source: &str) -> Option<String> {
 }
 
 /// Returns the names of the models that need no source: `pocket`, `minilm` and the presets.
-pub fn builtin_names() -> Vec<String> {
+pub(crate) fn builtin_names() -> Vec<String> {
     let presets = preset::all()
         .unwrap_or_default()
         .into_iter()
@@ -125,7 +125,11 @@ pub fn parse_source(text: &str) -> Result<Source, Error> {
 
 /// Returns a local folder with the source's files: the source itself if it is a folder, and
 /// otherwise a cached copy.
-pub fn local_folder(host: &dyn Host, home: &HomeFolder, source: &str) -> Result<PathBuf, Error> {
+pub(crate) fn local_folder(
+    host: &dyn Host,
+    home: &HomeFolder,
+    source: &str,
+) -> Result<PathBuf, Error> {
     if source == POCKET && !Path::new(source).exists() {
         return pocket::folder(home);
     }
@@ -142,7 +146,7 @@ pub fn local_folder(host: &dyn Host, home: &HomeFolder, source: &str) -> Result<
 
 /// Downloads a hub model's configuration and tokenizer into a temporary folder. Returns `None` for
 /// any other source, and after a failure, which a whole download explains or overcomes.
-pub fn fetch_without_weights(host: &dyn Host, source: &str) -> Option<TempDir> {
+pub(crate) fn fetch_without_weights(host: &dyn Host, source: &str) -> Option<TempDir> {
     let Ok(Source::Hub {
         repository,
         revision,
@@ -182,7 +186,7 @@ pub fn cache_folder(home: &HomeFolder, source: &Source) -> PathBuf {
 }
 
 /// Downloads a source into a new folder, showing a progress bar.
-pub fn fetch_into(host: &dyn Host, source: &Source, dest: &Path) -> Result<Record, Error> {
+pub(crate) fn fetch_into(host: &dyn Host, source: &Source, dest: &Path) -> Result<Record, Error> {
     let bar = host.byte_bar(format!("fetching {}", source.label()));
     let mut progress = |p: Progress<'_>| {
         bar.set_length(p.total);

@@ -34,7 +34,7 @@ impl ModelFolder {
     /// Fails if the model is for another suite, or its weights are missing, damaged or another
     /// model's. Damaged files are detected by their digest. If this folder has passed before and the
     /// weights exceed the limit, newer damage fails the proof instead.
-    pub fn load_within<S: HashSuite, B: Backend>(
+    pub(crate) fn load_within<S: HashSuite, B: Backend>(
         &self,
         bytes: usize,
     ) -> Result<LoadedModel<S, B>, ModelFolderError> {

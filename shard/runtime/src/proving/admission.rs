@@ -69,7 +69,7 @@ pub fn admit_registered(model: &Registered, spec: &JobSpec) -> Result<(), CheckE
 }
 
 /// Like [`admit`], but obtains circuits from a callback, which may have them cached.
-pub fn admit_with_circuits<S: HashSuite>(
+pub(crate) fn admit_with_circuits<S: HashSuite>(
     model: &Registered,
     spec: &JobSpec,
     circuit_source: &CircuitSource<'_>,
@@ -122,7 +122,7 @@ fn admit_statement(
 }
 
 /// A callback that returns a segment's circuit.
-pub type CircuitSource<'a> =
+pub(crate) type CircuitSource<'a> =
     dyn Fn(&LazyStatement, usize) -> Result<Arc<Circuit>, VerifyError> + Sync + 'a;
 
 fn spec_error<T>(error: impl std::fmt::Display) -> Result<T, CheckError> {

@@ -70,12 +70,12 @@ pub enum JobBytesError {
 }
 
 /// Returns a function that labels a decoding error with the kind of blob.
-pub fn decode_error(what: &'static str) -> impl Fn(BytesError) -> JobBytesError {
+pub(crate) fn decode_error(what: &'static str) -> impl Fn(BytesError) -> JobBytesError {
     move |source| JobBytesError::Bytes { what, source }
 }
 
 /// Fails if a blob has bytes left after decoding.
-pub fn expect_end(what: &'static str, reader: &Reader<'_>) -> Result<(), JobBytesError> {
+pub(crate) fn expect_end(what: &'static str, reader: &Reader<'_>) -> Result<(), JobBytesError> {
     match reader.remaining() {
         0 => Ok(()),
         n => Err(JobBytesError::Content {
@@ -208,7 +208,7 @@ impl JobSpec {
 
     /// Returns the encoding without the permit. A permit is issued for these bytes.
     #[must_use]
-    pub fn encode_without_permit(&self) -> Vec<u8> {
+    pub(crate) fn encode_without_permit(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         out.extend_from_slice(&PROTOCOL_VERSION.to_le_bytes());
         out.push(self.mode);

@@ -154,7 +154,7 @@ pub fn load(model: &ModelFolder, gpus: Vec<Gpu>) -> Result<Box<dyn Prover>, Mode
 ///
 /// # Errors
 /// Fails if the model's files cannot be loaded.
-pub fn load_split(
+pub(crate) fn load_split(
     model: &ModelFolder,
     gpus: Vec<Gpu>,
     split: usize,

@@ -32,7 +32,11 @@ impl Prices {
 
     /// Returns the time of some operations in `counts`.
     #[must_use]
-    pub fn core_seconds_of(&self, counts: &OperationCounts, operations: &[Operation]) -> f64 {
+    pub(crate) fn core_seconds_of(
+        &self,
+        counts: &OperationCounts,
+        operations: &[Operation],
+    ) -> f64 {
         let prices = self.nanoseconds.iter();
         prices
             .filter(|(operation, _)| operations.contains(operation))

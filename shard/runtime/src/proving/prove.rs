@@ -138,7 +138,7 @@ impl PendingJob {
 }
 
 /// Counts a proof with hidden weights, and adds its permit to the job. Other models need no permit.
-pub fn attach_permit(
+pub(crate) fn attach_permit(
     model: &ModelFolder,
     spec: &mut JobSpec,
     hidden_text: Option<TextOpening>,

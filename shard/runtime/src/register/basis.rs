@@ -44,7 +44,7 @@ impl Basis {
 
 /// The bases in which a registration may have been made.
 #[derive(Clone, Copy, Debug)]
-pub struct BasisGuess {
+pub(crate) struct BasisGuess {
     /// The one to try first.
     pub likely: Basis,
     /// The other one, unless the manifest or the architecture rules it out.
@@ -54,7 +54,7 @@ pub struct BasisGuess {
 impl BasisGuess {
     /// Reads the manifest of `claimed`, or else guesses from the default for `source`. A wrong
     /// guess confirms nothing false, because the caller compares the recomputed weights.
-    pub fn new(claimed: &ModelFolder, source: &Path) -> Self {
+    pub(crate) fn new(claimed: &ModelFolder, source: &Path) -> Self {
         let rotated_plan = claimed.registered.descriptor.int16().and_then(|_| {
             Plan::read(source, &QuantiseOptions::default())
                 .and_then(Plan::with_rotated_basis)

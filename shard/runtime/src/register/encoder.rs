@@ -116,7 +116,7 @@ impl<'a> Encoder<'a> {
 
     /// Sends notes to `host` instead of the log.
     #[must_use]
-    pub fn reporting_to(self, host: &'a dyn Host) -> Self {
+    pub(crate) fn reporting_to(self, host: &'a dyn Host) -> Self {
         Self {
             host: Some(host),
             ..self

@@ -15,7 +15,7 @@ pub enum FeaturePolicy {
 
 impl FeaturePolicy {
     /// Returns the policy for a new name.
-    pub fn for_options(options: &RegisterOptions) -> Self {
+    pub(crate) fn for_options(options: &RegisterOptions) -> Self {
         match options.suite {
             Suite::Blake2s => Self::Use,
             Suite::Poseidon252 => purposes::contract_features(options),

@@ -12,7 +12,7 @@ const MAX_GOOD_DIVERGENCE_NATS: f64 = 0.001;
 
 /// What the user has left to registration.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct FinerOptions {
+pub(crate) struct FinerOptions {
     /// Whether the finer options are tried for any family. Otherwise only new families try them.
     is_requested: bool,
     has_fixed_basis: bool,

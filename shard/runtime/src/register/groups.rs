@@ -40,7 +40,7 @@ impl GroupDigests {
 
     /// Returns the length of the encoding for a group of this many segments.
     #[must_use]
-    pub const fn encoded_len(segments: usize) -> usize {
+    pub(crate) const fn encoded_len(segments: usize) -> usize {
         size_of::<Digest>() * (1 + segments)
     }
 

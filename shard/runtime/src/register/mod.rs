@@ -33,7 +33,8 @@ mod test_text;
 mod trees;
 
 pub use attention::Attention;
-pub use basis::{Basis, BasisGuess};
+pub use basis::Basis;
+pub(crate) use basis::BasisGuess;
 pub use corrections::misreading;
 pub use features::FeaturePolicy;
 pub use format::Format;
@@ -42,11 +43,12 @@ pub use layout::{Layout, LayoutRequest};
 pub use options::{RegisterOptions, Suite, Weights};
 pub use precision::Precision;
 pub use progress::folder_bytes;
-pub use quantising::{QuantiseGoal, QuantiseRequest, Quantiser};
+pub(crate) use quantising::{QuantiseGoal, QuantiseRequest, Quantiser};
 pub use recipe::Recipe;
 pub use recompute::{RecomputedRegistration, recompute};
 pub use security::Security;
-pub use test_text::{Plans, SAMPLE_NOT_CONCLUSIVE, TestText, TestTextGuess};
+pub use test_text::TestText;
+pub(crate) use test_text::{Plans, SAMPLE_NOT_CONCLUSIVE, TestTextGuess};
 pub use trees::Trees;
 
 use crate::error::{Error, RegistrationError};
@@ -83,7 +85,7 @@ const DISK_NOTICE_BYTES: u64 = 64 << 20;
 
 /// Options for committing to the weights.
 #[derive(Clone, Copy, Debug)]
-pub struct CommitOptions {
+pub(crate) struct CommitOptions {
     /// Id of the hash suite.
     pub(crate) suite: u8,
     /// Whether the encoded weights are stored on disk or recomputed during proving.
@@ -162,7 +164,7 @@ pub fn register(
 }
 
 /// Like [`register`], with an encoder that is already open.
-pub fn register_with_encoder(
+pub(crate) fn register_with_encoder(
     host: &dyn Host,
     encoder: &Encoder<'_>,
     home: &HomeFolder,

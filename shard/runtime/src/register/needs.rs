@@ -175,7 +175,7 @@ impl RegistrationNeeds {
 
     /// Returns the number of tasks that a machine runs at once, which is 0 if it is too small.
     #[must_use]
-    pub fn concurrent_tasks(&self, machine: &RegistrationMachine) -> u32 {
+    pub(crate) fn concurrent_tasks(&self, machine: &RegistrationMachine) -> u32 {
         let fitting = self
             .task()
             .count_in(machine.memory_bytes, machine.disk_bytes);

@@ -95,13 +95,13 @@ impl ProgressFolder {
     }
 
     /// Returns the path of the checkpoint of a joint tree.
-    pub fn checkpoint_path(&self) -> PathBuf {
+    pub(crate) fn checkpoint_path(&self) -> PathBuf {
         self.path.join("tree-checkpoint")
     }
 
     /// Empties the folder unless its saved progress came from the same inputs. Returns whether any
     /// progress was discarded.
-    pub fn reset_if_inputs_changed(&self, inputs: &Digest) -> Result<bool, Error> {
+    pub(crate) fn reset_if_inputs_changed(&self, inputs: &Digest) -> Result<bool, Error> {
         let saved = std::fs::read(self.path.join(INPUTS_FILE)).ok();
         if saved.as_deref() == Some(inputs) {
             return Ok(false);
@@ -129,7 +129,7 @@ impl ProgressFolder {
     }
 
     /// Saves a record.
-    pub fn save_record(
+    pub(crate) fn save_record(
         &self,
         record: RecordKind,
         segment: usize,
@@ -140,20 +140,25 @@ impl ProgressFolder {
 
     /// Removes a record that no later step reads. If that fails, the record is removed later with
     /// the folder.
-    pub fn remove_record(&self, record: RecordKind, segment: usize) {
+    pub(crate) fn remove_record(&self, record: RecordKind, segment: usize) {
         let _ = std::fs::remove_file(self.record_path(record, segment));
     }
 
     /// Returns the saved Merkle root of a segment's weights, if the segment was committed with
     /// these settings and its file is unchanged.
-    pub fn saved_root(&self, segment: usize, settings: &str) -> Option<Digest> {
+    pub(crate) fn saved_root(&self, segment: usize, settings: &str) -> Option<Digest> {
         let saved = std::fs::read(self.root_path(segment)).ok()?;
         let (root, checksum) = saved.split_first_chunk()?;
         (self.root_checksum(segment, root, settings).ok()? == checksum).then_some(*root)
     }
 
     /// Saves the root of a segment whose committed weights were just written.
-    pub fn save_root(&self, segment: usize, root: &Digest, settings: &str) -> Result<(), Error> {
+    pub(crate) fn save_root(
+        &self,
+        segment: usize,
+        root: &Digest,
+        settings: &str,
+    ) -> Result<(), Error> {
         write_atomic(
             &self.root_path(segment),
             &[*root, self.root_checksum(segment, root, settings)?].concat(),

@@ -34,7 +34,7 @@ use std::path::{Path, PathBuf};
 
 /// The reason for quantising a float model.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum QuantiseGoal {
+pub(crate) enum QuantiseGoal {
     /// To store the result.
     #[default]
     Register,
@@ -44,7 +44,7 @@ pub enum QuantiseGoal {
 
 /// Options for quantising a float model.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct QuantiseRequest {
+pub(crate) struct QuantiseRequest {
     /// The log2 of the inverse code rate, or `None` for the default.
     pub blowup_log: Option<u8>,
     /// Precision of a decoder's weights. The default is int16.
@@ -76,7 +76,7 @@ pub struct QuantiseRequest {
 }
 
 /// The result of quantising.
-pub struct QuantiseOutput {
+pub(crate) struct QuantiseOutput {
     /// The fidelity report. It is not written to disk if the weights are hidden.
     pub report: Value,
     /// The descriptor and the segment roots, if the segments have already been committed.
@@ -97,7 +97,7 @@ pub(crate) struct InMemoryModel {
 
 /// Quantises one source. It keeps the saved progress until [`Self::finish`] reports whether the
 /// model was installed.
-pub struct Quantiser<'a> {
+pub(crate) struct Quantiser<'a> {
     /// The calling program, which shows progress and notes.
     pub(crate) host: &'a dyn Host,
     /// The folder of the float model.
@@ -117,7 +117,7 @@ pub struct Quantiser<'a> {
 impl<'a> Quantiser<'a> {
     /// Creates a quantiser that saves its progress in the folder `progress_path`, which must be on
     /// the same disk as the destination.
-    pub fn new(host: &'a dyn Host, source: &'a Path, progress_path: PathBuf) -> Self {
+    pub(crate) fn new(host: &'a dyn Host, source: &'a Path, progress_path: PathBuf) -> Self {
         Self {
             host,
             source,
@@ -132,7 +132,7 @@ impl<'a> Quantiser<'a> {
 
     /// Commits segments with this encoder instead of the CPU.
     #[must_use]
-    pub fn with_encoder(self, encoder: Encoder<'a>) -> Self {
+    pub(crate) fn with_encoder(self, encoder: Encoder<'a>) -> Self {
         Self { encoder, ..self }
     }
 
@@ -162,7 +162,7 @@ impl<'a> Quantiser<'a> {
     }
 
     /// Writes the integer model into `dest`.
-    pub fn quantise(
+    pub(crate) fn quantise(
         &mut self,
         request: QuantiseRequest,
         dest: &Path,
@@ -261,7 +261,7 @@ impl<'a> Quantiser<'a> {
     }
 
     /// Removes the saved progress, unless the run failed after finishing at least one layer.
-    pub fn finish(self, succeeded: bool) {
+    pub(crate) fn finish(self, succeeded: bool) {
         for progress in self.progress {
             if succeeded || !progress.has_layers() {
                 progress.remove();

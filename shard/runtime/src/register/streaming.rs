@@ -83,7 +83,7 @@ fn file_stamp(path: &Path) -> Option<(u64, SystemTime)> {
 }
 
 /// Drives the registration steps over all segments of one model.
-pub struct StreamingDriver<'a> {
+pub(crate) struct StreamingDriver<'a> {
     host: &'a dyn Host,
     encoder: &'a Encoder<'a>,
     steps: Steps,
@@ -137,7 +137,7 @@ struct FinishedSegments {
 impl<'a> StreamingDriver<'a> {
     /// Checks the tensors, disk space and memory, and discards saved progress that came from
     /// different inputs.
-    pub fn new(
+    pub(crate) fn new(
         host: &'a dyn Host,
         encoder: &'a Encoder<'a>,
         plans: Plans,
@@ -206,7 +206,7 @@ impl<'a> StreamingDriver<'a> {
     }
 
     /// Runs every step whose output is not saved yet, up to the first fidelity report.
-    pub fn run(self) -> Result<Attempt<'a>, Error> {
+    pub(crate) fn run(self) -> Result<Attempt<'a>, Error> {
         let plan = self.steps.plan();
         // Every segment except the last, the head, is scanned.
         let bar = self.host.bar(plan.segments() - 1, "calibrating");

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::path::Path;
 
 /// The note that is shown when a registration goes on to the full test text.
-pub const SAMPLE_NOT_CONCLUSIVE: &str = "a sample of the test text does not pass the fidelity gate \
+pub(crate) const SAMPLE_NOT_CONCLUSIVE: &str = "a sample of the test text does not pass the fidelity gate \
                                          by a wide margin: measuring on the full text";
 
 /// The part of the test text on which the fidelity of a 16-bit decoder is measured.
@@ -27,7 +27,7 @@ pub enum TestText {
 }
 
 /// The plans of one registration.
-pub struct Plans {
+pub(crate) struct Plans {
     /// The plan of every step.
     pub main: Plan,
     /// A plan for measuring only, which runs first. If its report passes the fidelity gate by a
@@ -38,7 +38,11 @@ pub struct Plans {
 impl Plans {
     /// Applies the requested test text, or the default for the model's size and trees, to a plan
     /// that is otherwise final.
-    pub fn new(plan: Plan, requested: Option<TestText>, trees: Trees) -> Result<Self, StepError> {
+    pub(crate) fn new(
+        plan: Plan,
+        requested: Option<TestText>,
+        trees: Trees,
+    ) -> Result<Self, StepError> {
         Ok(
             match requested.unwrap_or_else(|| default_for(&plan, trees)) {
                 TestText::Sample => Self {
@@ -64,7 +68,7 @@ fn default_for(plan: &Plan, trees: Trees) -> TestText {
 
 /// The test texts with which a registration may have been made.
 #[derive(Clone, Copy, Debug)]
-pub struct TestTextGuess {
+pub(crate) struct TestTextGuess {
     /// The one to try first.
     pub likely: TestText,
     /// The other one, if it can give another report.
@@ -74,7 +78,7 @@ pub struct TestTextGuess {
 impl TestTextGuess {
     /// Guesses from the length of the report of `claimed`, or else from the defaults. A wrong guess
     /// confirms nothing false, because the caller compares the recomputed report.
-    pub fn new(claimed: &ModelFolder, source: &Path) -> Self {
+    pub(crate) fn new(claimed: &ModelFolder, source: &Path) -> Self {
         let full_plan = claimed.registered.descriptor.int16().and_then(|_| {
             Plan::read(source, &QuantiseOptions::default())
                 .and_then(Plan::with_full_test_text)

@@ -34,7 +34,7 @@ impl Recipe {
     ///
     /// The contracts of earlier releases refuse layer groups, and the first ones joint trees too.
     #[must_use]
-    pub fn trees_for(self, suite: Suite, hidden: bool) -> Trees {
+    pub(crate) fn trees_for(self, suite: Suite, hidden: bool) -> Trees {
         match suite {
             Suite::Blake2s if hidden => self.hidden_trees,
             Suite::Blake2s => self.trees,

@@ -73,7 +73,7 @@ impl<'a> AffineChunk<'a> {
     }
 
     /// Returns the layer `level` above these leaves, which must be range checks unless it is 0.
-    pub fn at_level(self, level: usize) -> Self {
+    pub(crate) fn at_level(self, level: usize) -> Self {
         if level == 0 {
             return self;
         }
@@ -191,7 +191,7 @@ impl<'a> AffineChunk<'a> {
     }
 
     /// Writes lines of [`Form::Fractions`].
-    pub fn write_fractions(&self, out: &mut [PackedQM31]) {
+    pub(crate) fn write_fractions(&self, out: &mut [PackedQM31]) {
         self.write_lines(&self.factors(&self.odd_num()), &[], false, out);
     }
 
@@ -284,7 +284,7 @@ impl<'a> AffineChunk<'a> {
 
     /// Writes the parents of the leaves of a weighted tree, if all their numerators are 1. Those of
     /// the parents are then affine too: `d1 + t d0`, and the odd ones times `parent_weight`.
-    pub fn write_weighted_parents(&self, parent_weight: QM31, out: &mut [PackedQM31]) {
+    pub(crate) fn write_weighted_parents(&self, parent_weight: QM31, out: &mut [PackedQM31]) {
         const WIDTH: usize = 8;
         let mut buffer = self.buffer(WIDTH);
         let weight = self.odd_weight.unwrap_or(ONE);
@@ -327,7 +327,7 @@ impl<'a> AffineChunk<'a> {
     }
 
     /// Writes the parents of leaves without weights, as lines of [`Form::Fractions`].
-    pub fn write_parents(&self, out: &mut [PackedQM31]) {
+    pub(crate) fn write_parents(&self, out: &mut [PackedQM31]) {
         const WIDTH: usize = 8;
         let mut buffer = self.buffer(WIDTH);
         let has_unit_numerators = self.has_unit_numerators();

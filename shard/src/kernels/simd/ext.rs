@@ -41,7 +41,7 @@ impl SimdExt {
 
     /// Packs a slice.
     #[must_use]
-    pub fn from_host(values: &[QM31]) -> Self {
+    pub(crate) fn from_host(values: &[QM31]) -> Self {
         let pack = |chunk: &[QM31]| {
             let mut lanes = [ZERO; N_LANES];
             lanes[..chunk.len()].copy_from_slice(chunk);

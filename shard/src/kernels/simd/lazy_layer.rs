@@ -70,7 +70,7 @@ impl LazyLayer {
     }
 
     /// Returns whether one of [`Self::chunks`] suits [`super::two_rounds`].
-    pub fn has_grid(&self, lines: &Range<usize>) -> bool {
+    pub(crate) fn has_grid(&self, lines: &Range<usize>) -> bool {
         let packs = leaf_packs(lines, self.level);
         lines.len() >= MIN_GRID_LINES
             && match self.level {
@@ -91,13 +91,13 @@ impl LazyLayer {
     }
 
     /// Returns the number of packs that [`Self::bound`] gives for these lines after `rounds` bindings.
-    pub fn bound_packs(&self, lines: &Range<usize>, rounds: usize) -> usize {
+    pub(crate) fn bound_packs(&self, lines: &Range<usize>, rounds: usize) -> usize {
         let is_one_product =
             self.level == 0 && self.leaves.are_unmasked(&leaf_packs(lines, rounds));
         (lines.len() * LINE_PACKS) >> usize::from(is_one_product)
     }
 
-    pub fn are_affine(&self, lines: &Range<usize>) -> bool {
+    pub(crate) fn are_affine(&self, lines: &Range<usize>) -> bool {
         self.is_affine(self.level, &leaf_packs(lines, self.level))
     }
 
@@ -116,7 +116,7 @@ impl LazyLayer {
     }
 
     /// Like [`Self::fractions`], for any layer of the same tree.
-    pub fn write_fractions(
+    pub(crate) fn write_fractions(
         &self,
         registers: Registers,
         level: usize,

@@ -201,7 +201,7 @@ impl Lines {
     }
 
     /// Returns the values of four factors.
-    pub fn into_host(mut self, registers: Registers, batching: Batching) -> [Vec<QM31>; 4] {
+    pub(crate) fn into_host(mut self, registers: Registers, batching: Batching) -> [Vec<QM31>; 4] {
         if self.form == Form::OneProduct {
             let mut out = Self::unfilled(Form::TwoProducts, self.len());
             write_two_products(registers, &self.packs, batching, &mut out.packs);
@@ -211,7 +211,7 @@ impl Lines {
     }
 
     /// Returns the values of lines that have four factors.
-    pub fn factor_values(&self) -> [Vec<QM31>; 4] {
+    pub(crate) fn factor_values(&self) -> [Vec<QM31>; 4] {
         [0, 1, 2, 3].map(|f| {
             let lines = self.packs.as_chunks::<LINE_PACKS>().0.iter();
             let pairs =

@@ -9,15 +9,14 @@
 
 use super::part::RoundPart;
 use crate::kernels::CommitKernels;
-use crate::prover::opening::code_shape;
-use obelysk_protocol::field::{M31, QM31, ZERO, eq_vector, inner};
+use obelysk_protocol::field::{M31, QM31, ZERO};
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::merkle::{self, MerkleError};
 use obelysk_protocol::verifier::opening::{OpeningParams, ReducedOracle, TreeOpening};
 
 /// Checks that a segment's share of a round polynomial sums to its claim before the round.
 #[must_use]
-pub fn matches_claim(share: &RoundPart, claim: QM31) -> bool {
+pub(crate) fn matches_claim(share: &RoundPart, claim: QM31) -> bool {
     share[0] + share[1] == claim
 }
 
@@ -42,29 +41,10 @@ pub(super) fn value_at<B: CommitKernels>(backend: &B, share: &B::Ext, eq: &B::Ex
     at_0 + at_1
 }
 
-/// Checks that a segment's share of the combined row, evaluated at the joint point `zeta`, agrees
-/// with the `values` that the segment sent earlier, combined with the coefficients `theta`. The
-/// share must have `2^h` elements.
-#[must_use]
-pub fn share_matches_values<B: CommitKernels>(
-    backend: &B,
-    zeta: &[QM31],
-    theta: &[QM31],
-    values: &[QM31],
-    share: &B::Ext,
-) -> bool {
-    let (low, high) = zeta.split_at(zeta.len() / 2);
-    value_at(
-        backend,
-        share,
-        &backend.outer(&eq_vector(low), &eq_vector(high)),
-    ) == inner(theta, values)
-}
-
 /// Returns, for every position, a segment's symbols combined with the coefficients `theta`, or
 /// `None` if the openings do not have the shape of its oracles. No Merkle path is checked.
 #[must_use]
-pub fn combine_opened_symbols(
+pub(crate) fn combine_opened_symbols(
     reduced: &[ReducedOracle],
     theta: &[QM31],
     positions: &[usize],
@@ -97,7 +77,7 @@ fn add_weighted_leaves(sums: &mut [QM31], weight: QM31, coefficients: &[QM31], s
 ///
 /// # Errors
 /// The index of the first oracle with an invalid Merkle opening, and the reason.
-pub fn verify_weighted_symbols<S: HashSuite>(
+pub(crate) fn verify_weighted_symbols<S: HashSuite>(
     params: &OpeningParams,
     reduced: &[ReducedOracle],
     theta: &[QM31],
@@ -119,37 +99,4 @@ pub fn verify_weighted_symbols<S: HashSuite>(
             .map_err(|e| (oracle_index, e))?;
     }
     Ok(sums)
-}
-
-/// Like [`share_at`], for a share in host memory, without materialising its codeword. The four
-/// coordinates are encoded as separate rows, and only as far as the positions require.
-pub fn share_symbols<B: CommitKernels>(
-    backend: &B,
-    params: &OpeningParams,
-    share: Vec<QM31>,
-    positions: &[usize],
-) -> Vec<QM31> {
-    let mut rows = Vec::with_capacity(4 * share.len());
-    for coordinate in 0..4 {
-        rows.extend(share.iter().map(|value| value.to_m31_array()[coordinate]));
-    }
-    drop(share);
-    let leaves = backend.symbols_base(&backend.base(rows), code_shape(params), positions);
-    leaves
-        .as_chunks::<4>()
-        .0
-        .iter()
-        .map(|leaf| QM31::from_m31_array(*leaf))
-        .collect()
-}
-
-/// Encodes a share of the combined row and returns the codeword's symbols at `positions`.
-pub fn share_at<B: CommitKernels>(
-    backend: &B,
-    params: &OpeningParams,
-    share: &B::Ext,
-    positions: &[usize],
-) -> Vec<QM31> {
-    let codeword = backend.encode_ext(share, code_shape(params));
-    backend.blocks_at(&codeword, 0, positions)
 }

@@ -66,20 +66,6 @@ impl<B: CommitKernels> FactoredRounds<B> {
         })
     }
 
-    pub const fn challenges(&self) -> usize {
-        self.challenges.len()
-    }
-
-    /// Returns whether the second stage begins before this many challenges are bound.
-    pub const fn reads_rows_until(&self, challenges: usize) -> bool {
-        self.challenges.len() < self.low_vars && self.low_vars <= challenges
-    }
-
-    pub fn bytes(&self, backend: &B) -> usize {
-        let rows = self.stage_rows.iter().map(|row| backend.ext_len(row));
-        size_of::<QM31>() * rows.sum::<usize>() + self.stage.bytes(backend)
-    }
-
     /// Binds the next variable.
     pub fn bind(&mut self, backend: &B, folded_rows: &[B::Ext], z: QM31) {
         self.challenges.push(z);

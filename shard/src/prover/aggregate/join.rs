@@ -148,7 +148,7 @@ fn check_count(found: usize, expected: usize, step: &'static str) -> Result<(), 
 }
 
 /// Step 2: the joint sumcheck.
-pub struct AggregatorRounds<S: HashSuite> {
+pub(crate) struct AggregatorRounds<S: HashSuite> {
     transcript: Transcript<S>,
     params: OpeningParams,
     oracles: Oracles,
@@ -168,7 +168,7 @@ impl<S: HashSuite> AggregatorRounds<S> {
     ///
     /// # Errors
     /// [`AggregateError::Opening`] if `params` is invalid, or there are no oracles or too many.
-    pub fn new(
+    pub(crate) fn new(
         mut transcript: Transcript<S>,
         params: OpeningParams,
         segments: Vec<Vec<ReducedOracle>>,
@@ -201,32 +201,8 @@ impl<S: HashSuite> AggregatorRounds<S> {
 
     /// Returns the batching coefficients of a segment's oracles.
     #[must_use]
-    pub fn delta(&self, segment: usize) -> &[QM31] {
+    pub(crate) fn delta(&self, segment: usize) -> &[QM31] {
         self.oracles.segment_slice(&self.delta, segment)
-    }
-
-    /// Returns the batching coefficients of all oracles.
-    #[must_use]
-    pub fn deltas(&self) -> &[QM31] {
-        &self.delta
-    }
-
-    /// Returns the running claim of every segment.
-    #[must_use]
-    pub fn claims(&self) -> &[QM31] {
-        &self.claims
-    }
-
-    /// Returns the round polynomials so far.
-    #[must_use]
-    pub fn polys(&self) -> &[RoundPoly<2>] {
-        &self.polys
-    }
-
-    /// Returns the challenges so far.
-    #[must_use]
-    pub fn zeta(&self) -> &[QM31] {
-        &self.zeta
     }
 
     /// Absorbs a round polynomial and draws its challenge.
@@ -243,7 +219,7 @@ impl<S: HashSuite> AggregatorRounds<S> {
     /// # Errors
     /// [`AggregateError::Round`] for the first segment whose share contradicts its claim,
     /// [`AggregateError::Lengths`].
-    pub fn round(&mut self, shares: &[RoundPart]) -> Result<QM31, AggregateError> {
+    pub(crate) fn round(&mut self, shares: &[RoundPart]) -> Result<QM31, AggregateError> {
         check_count(shares.len(), self.claims.len(), "shares of a joint round")?;
         let round = self.polys.len();
         if let Some(segment) = shares
@@ -272,7 +248,7 @@ impl<S: HashSuite> AggregatorRounds<S> {
     /// # Errors
     /// [`AggregateError::Values`] for the first segment whose values contradict its claim,
     /// [`AggregateError::Lengths`].
-    pub fn values<B: CommitKernels>(
+    pub(crate) fn values<B: CommitKernels>(
         self,
         backend: &B,
         values: &[Vec<QM31>],
@@ -285,7 +261,7 @@ impl<S: HashSuite> AggregatorRounds<S> {
     ///
     /// # Errors
     /// As [`Self::values`], and [`AggregateError::Opening`] if the nonces are invalid.
-    pub fn values_with_nonces<B: CommitKernels>(
+    pub(crate) fn values_with_nonces<B: CommitKernels>(
         mut self,
         backend: &B,
         values: &[Vec<QM31>],
@@ -358,7 +334,7 @@ impl<S: HashSuite> AggregatorRounds<S> {
 }
 
 /// Steps 3 and 4: the combined row.
-pub struct AggregatorFold<S: HashSuite, B: CommitKernels> {
+pub(crate) struct AggregatorFold<S: HashSuite, B: CommitKernels> {
     transcript: Transcript<S>,
     params: OpeningParams,
     oracles: Oracles,
@@ -381,19 +357,13 @@ pub struct AggregatorFold<S: HashSuite, B: CommitKernels> {
 impl<S: HashSuite, B: CommitKernels> AggregatorFold<S, B> {
     /// Returns the coefficients of all oracles in the combined row.
     #[must_use]
-    pub fn thetas(&self) -> &[QM31] {
+    pub(crate) fn thetas(&self) -> &[QM31] {
         &self.theta
-    }
-
-    /// Returns the grinding nonces that were found for these coefficients.
-    #[must_use]
-    pub fn theta_nonces(&self) -> &[u64] {
-        &self.theta_nonces
     }
 
     /// Returns the coefficients of a segment's oracles in the combined row.
     #[must_use]
-    pub fn theta(&self, segment: usize) -> &[QM31] {
+    pub(crate) fn theta(&self, segment: usize) -> &[QM31] {
         self.oracles.segment_slice(&self.theta, segment)
     }
 
@@ -402,7 +372,7 @@ impl<S: HashSuite, B: CommitKernels> AggregatorFold<S, B> {
     /// # Errors
     /// [`AggregateError::Share`] if the share's value at the joint point does not agree with the
     /// values sent earlier, or [`AggregateError::Lengths`].
-    pub fn share(
+    pub(crate) fn share(
         &mut self,
         backend: &B,
         segment: usize,
@@ -440,7 +410,7 @@ impl<S: HashSuite, B: CommitKernels> AggregatorFold<S, B> {
     /// Accepts the sum of all segments' shares instead of the individual shares. It must have `2^h`
     /// elements. The queries detect a wrong sum; a caller that needs to know whose share was wrong checks each
     /// with [`share_matches_values`](super::checks::share_matches_values).
-    pub fn summed_shares(&mut self, sum: B::Ext) {
+    pub(crate) fn summed_shares(&mut self, sum: B::Ext) {
         self.deliveries
             .iter_mut()
             .for_each(|deliveries| *deliveries += 1);
@@ -451,7 +421,7 @@ impl<S: HashSuite, B: CommitKernels> AggregatorFold<S, B> {
     ///
     /// # Errors
     /// [`AggregateError::Delivery`] if a segment delivered no share, or more than one.
-    pub fn fold(mut self, backend: &B) -> Result<AggregatorQueries<B>, AggregateError> {
+    pub(crate) fn fold(mut self, backend: &B) -> Result<AggregatorQueries<B>, AggregateError> {
         check_delivered_once(&self.deliveries, "share of the combined row")?;
         let sum = self.sum.take().ok_or(OpeningError::Params)?;
         let folds = fold_phase(backend, &mut self.transcript, &self.params, &self.zeta, sum);
@@ -515,7 +485,7 @@ struct ProofHeader {
 }
 
 /// Step 5: the queries.
-pub struct AggregatorQueries<B: CommitKernels> {
+pub(crate) struct AggregatorQueries<B: CommitKernels> {
     params: OpeningParams,
     oracles: Oracles,
     /// The coefficient of each oracle in the combined row.
@@ -533,13 +503,13 @@ pub struct AggregatorQueries<B: CommitKernels> {
 impl<B: CommitKernels> AggregatorQueries<B> {
     /// Returns the number of segments.
     #[must_use]
-    pub fn segments(&self) -> usize {
+    pub(crate) fn segments(&self) -> usize {
         self.trees.len()
     }
 
     /// Returns the query positions, sorted and distinct. They are the same for every tree.
     #[must_use]
-    pub fn positions(&self) -> &[usize] {
+    pub(crate) fn positions(&self) -> &[usize] {
         &self.positions
     }
 
@@ -548,7 +518,7 @@ impl<B: CommitKernels> AggregatorQueries<B> {
     /// # Errors
     /// [`AggregateError::Delivery`] if a segment's Merkle openings are missing or arrived twice, or
     /// [`AggregateError::Word`].
-    pub fn finish(&mut self, backend: &B) -> Result<CombinedProof, AggregateError> {
+    pub(crate) fn finish(&mut self, backend: &B) -> Result<CombinedProof, AggregateError> {
         check_delivered_once(&self.deliveries, "opened trees")?;
         let layers = open_layers(backend, &self.params, &self.folds.words, &self.positions);
         let sum = |index: usize| self.symbols.iter().fold(ZERO, |acc, s| acc + s[index]);
@@ -576,7 +546,7 @@ impl<B: CommitKernels> AggregatorQueries<B> {
     /// # Errors
     /// [`AggregateError::Lengths`], [`AggregateError::Word`], or [`AggregateError::Answer`] if
     /// symbols do not match their tree. For a joint tree, that error names its first oracle.
-    pub fn finish_joint<S: HashSuite>(
+    pub(crate) fn finish_joint<S: HashSuite>(
         &mut self,
         backend: &B,
         layout: TreeLayout,

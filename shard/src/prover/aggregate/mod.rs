@@ -14,7 +14,7 @@ pub mod join;
 pub mod part;
 pub mod rounds;
 
-pub use crate::ungrouped::aggregate::{open_all, open_all_joint};
+pub use crate::ungrouped::aggregate::open_all;
 
 use crate::kernels::CommitKernels;
 use crate::prover::group_tree::{GroupTree, QueryPositions};

@@ -13,7 +13,7 @@ use super::rounds::SegmentRounds;
 use crate::kernels::CommitKernels;
 use crate::prover::commitment::Oracle;
 use crate::prover::opening::{OpeningInput, kernel, open_oracle};
-use obelysk_protocol::field::{M31, ONE, QM31, ZERO};
+use obelysk_protocol::field::{M31, QM31, ZERO};
 use obelysk_protocol::verifier::opening::{OpeningParams, Residual, TreeOpening};
 
 /// A segment's share of a round polynomial: the weighted values at 0, 1 and 2. The first two sum to
@@ -40,20 +40,6 @@ impl<B: CommitKernels> SegmentPart<B> {
             residuals,
             folded_rows,
         }
-    }
-
-    /// Checks that the folded rows satisfy every residual claim. This cannot be assumed when
-    /// another party produced the claims, because the underlying commitments are opened only after
-    /// the joint sumcheck.
-    pub fn satisfies_claims(&self, backend: &B) -> bool {
-        self.residuals
-            .iter()
-            .zip(&self.folded_rows)
-            .all(|(residual, row)| {
-                let [at_0, at_1, _] =
-                    backend.product_round_full(row, &kernel(backend, residual, ONE));
-                at_0 + at_1 == residual.value
-            })
     }
 
     /// Estimates the memory needed throughout the opening, in bytes: the row and kernel of every
@@ -84,7 +70,7 @@ impl<B: CommitKernels> SegmentPart<B> {
 
 /// The mutable state of a segment during the joint sumcheck. Its size halves with every challenge.
 /// The folded rows are read only until the first challenge is bound.
-pub struct RoundState<B: CommitKernels> {
+pub(crate) struct RoundState<B: CommitKernels> {
     /// The folded rows with the challenges so far bound. Empty before the first challenge.
     bound_rows: Vec<B::Ext>,
     kernels: Vec<B::Ext>,
@@ -94,7 +80,7 @@ pub struct RoundState<B: CommitKernels> {
 impl<B: CommitKernels> RoundState<B> {
     /// Creates the state before the first round, given the batching coefficient of each of the
     /// segment's oracles.
-    pub fn new(backend: &B, residuals: &[Residual], delta: &[QM31]) -> Self {
+    pub(crate) fn new(backend: &B, residuals: &[Residual], delta: &[QM31]) -> Self {
         let kernels = residuals
             .iter()
             .zip(delta)
@@ -107,23 +93,8 @@ impl<B: CommitKernels> RoundState<B> {
         }
     }
 
-    /// Returns the number of challenges bound so far.
-    #[must_use]
-    pub const fn challenges(&self) -> usize {
-        self.challenge_count
-    }
-
-    /// Returns the memory in use, in bytes.
-    pub fn bytes(&self, backend: &B) -> usize {
-        self.bound_rows
-            .iter()
-            .chain(&self.kernels)
-            .map(|v| size_of::<QM31>() * backend.ext_len(v))
-            .sum()
-    }
-
     /// Binds the next variable.
-    pub fn bind(&mut self, backend: &B, folded_rows: &[B::Ext], z: QM31) {
+    pub(crate) fn bind(&mut self, backend: &B, folded_rows: &[B::Ext], z: QM31) {
         let vectors = self.kernels.iter().chain(self.current_rows(folded_rows));
         let mut bound = backend.bind_all(&vectors.collect::<Vec<_>>(), z);
         self.bound_rows = bound.split_off(self.kernels.len());
@@ -132,7 +103,7 @@ impl<B: CommitKernels> RoundState<B> {
     }
 
     /// Computes the segment's share of the current round polynomial.
-    pub fn share(&self, backend: &B, folded_rows: &[B::Ext]) -> RoundPart {
+    pub(crate) fn share(&self, backend: &B, folded_rows: &[B::Ext]) -> RoundPart {
         let mut sum = [ZERO; 3];
         for oracle_evals in
             backend.product_rounds_full(self.current_rows(folded_rows), &self.kernels)
@@ -145,7 +116,7 @@ impl<B: CommitKernels> RoundState<B> {
     }
 
     /// Returns the values of the folded rows at the joint point. All variables must be bound.
-    pub fn values(&self, backend: &B) -> Vec<QM31> {
+    pub(crate) fn values(&self, backend: &B) -> Vec<QM31> {
         self.bound_rows
             .iter()
             .map(|row| backend.to_host(row)[0])

@@ -8,7 +8,7 @@ use obelysk_protocol::field::QM31;
 use obelysk_protocol::verifier::opening::Residual;
 
 /// The state of a segment during the joint sumcheck.
-pub struct SegmentRounds<B: CommitKernels>(Method<B>);
+pub(crate) struct SegmentRounds<B: CommitKernels>(Method<B>);
 
 /// The two ways to compute the same round polynomials.
 enum Method<B: CommitKernels> {
@@ -19,7 +19,7 @@ enum Method<B: CommitKernels> {
 impl<B: CommitKernels> SegmentRounds<B> {
     /// Creates the state before the first round, given the batching coefficient of each of the
     /// segment's oracles.
-    pub fn new(
+    pub(crate) fn new(
         backend: &B,
         residuals: &[Residual],
         folded_rows: &[B::Ext],
@@ -36,35 +36,8 @@ impl<B: CommitKernels> SegmentRounds<B> {
         )
     }
 
-    /// Returns the number of challenges bound so far.
-    #[must_use]
-    pub const fn challenges(&self) -> usize {
-        match &self.0 {
-            Method::WholeRows(state) => state.challenges(),
-            Method::Factored(state) => state.challenges(),
-        }
-    }
-
-    /// Returns whether the folded rows are read on the way to the round that follows this many
-    /// challenges.
-    #[must_use]
-    pub const fn reads_rows_until(&self, challenges: usize) -> bool {
-        match &self.0 {
-            Method::WholeRows(state) => state.challenges() == 0,
-            Method::Factored(state) => state.reads_rows_until(challenges),
-        }
-    }
-
-    /// Returns the memory in use, in bytes, without the folded rows.
-    pub fn bytes(&self, backend: &B) -> usize {
-        match &self.0 {
-            Method::WholeRows(state) => state.bytes(backend),
-            Method::Factored(state) => state.bytes(backend),
-        }
-    }
-
     /// Binds the next variable.
-    pub fn bind(&mut self, backend: &B, folded_rows: &[B::Ext], z: QM31) {
+    pub(crate) fn bind(&mut self, backend: &B, folded_rows: &[B::Ext], z: QM31) {
         match &mut self.0 {
             Method::WholeRows(state) => state.bind(backend, folded_rows, z),
             Method::Factored(state) => state.bind(backend, folded_rows, z),
@@ -72,7 +45,7 @@ impl<B: CommitKernels> SegmentRounds<B> {
     }
 
     /// Computes the segment's share of the current round polynomial.
-    pub fn share(&self, backend: &B, folded_rows: &[B::Ext]) -> RoundPart {
+    pub(crate) fn share(&self, backend: &B, folded_rows: &[B::Ext]) -> RoundPart {
         match &self.0 {
             Method::WholeRows(state) => state.share(backend, folded_rows),
             Method::Factored(state) => state.share(backend),
@@ -80,7 +53,7 @@ impl<B: CommitKernels> SegmentRounds<B> {
     }
 
     /// Returns the values of the folded rows at the joint point. All variables must be bound.
-    pub fn values(&self, backend: &B) -> Vec<QM31> {
+    pub(crate) fn values(&self, backend: &B) -> Vec<QM31> {
         match &self.0 {
             Method::WholeRows(state) => state.values(backend),
             Method::Factored(state) => state.values(backend),

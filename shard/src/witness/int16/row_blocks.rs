@@ -37,7 +37,7 @@ impl TraceRows {
         self.rows_of(self.count - 1).end
     }
 
-    pub const fn log_of(self, block: usize) -> usize {
+    pub(crate) const fn log_of(self, block: usize) -> usize {
         if block + 1 == self.count {
             self.last_log
         } else {

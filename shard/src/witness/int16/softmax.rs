@@ -112,7 +112,7 @@ impl SoftmaxCounts {
     }
 
     /// Returns whether the overflow table has a row for every distance. A negative one has none.
-    pub fn are_valid(&self, shift: u8) -> bool {
+    pub(crate) fn are_valid(&self, shift: u8) -> bool {
         self.distance_bits >> (EXP_LOG + OVER_LOG - usize::from(shift)) == 0
     }
 }
@@ -150,7 +150,7 @@ impl SoftmaxTables {
     }
 
     /// Returns the value of every cell of a key that its query does not see.
-    pub const fn masked_cell(self) -> u32 {
+    pub(crate) const fn masked_cell(self) -> u32 {
         if self.is_indexed { MASKED_INDEX } else { 0 }
     }
 
@@ -190,7 +190,7 @@ impl SoftmaxTables {
     ///
     /// Arithmetic and table accesses have separate loops, so that the arithmetic vectorises.
     #[inline(never)]
-    pub fn fill_run(
+    pub(crate) fn fill_run(
         self,
         run: ScoreRun<'_>,
         scratch: &mut [u32],
@@ -316,7 +316,7 @@ impl SoftmaxTables {
 
     /// Fills the columns of a sink that is `distance(row)` below each row's normaliser, and adds
     /// its weights to the rows' `sums`.
-    pub fn fill_sink(
+    pub(crate) fn fill_sink(
         self,
         builder: &mut ColumnBuilder<'_>,
         name: &str,

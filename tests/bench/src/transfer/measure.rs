@@ -4,10 +4,10 @@
 use super::serve::{GET, PUT, receive};
 use super::{Row, ServerAddresses, TransferArgs, payload};
 use anyhow::{Result, anyhow};
+use obelysk_net::CoordinatorAddress;
+use obelysk_net::transport::quinn::Connection;
+use obelysk_net::transport::{MemorySource, PartialBlobs, Transport, connect, fetch_part, offer};
 use obelysk_netem::{Faults, TcpRelay, UdpRelay};
-use obelysk_node::CoordinatorAddress;
-use obelysk_node::transport::quinn::Connection;
-use obelysk_node::transport::{MemorySource, PartialBlobs, Transport, connect, fetch_part, offer};
 use obelysk_protocol::wire::BlobRef;
 use std::io::Write as _;
 use std::net::SocketAddr;

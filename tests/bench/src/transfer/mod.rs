@@ -13,7 +13,7 @@ mod serve;
 use crate::output::Out;
 use anyhow::{Result, anyhow};
 use clap::Args;
-use obelysk_node::transport::Transport;
+use obelysk_net::transport::Transport;
 use obelysk_runtime::cluster::blocking::Runtime;
 use serde::{Deserialize, Serialize};
 use std::io::{BufRead as _, BufReader, Read as _};

@@ -4,10 +4,10 @@
 use super::{ServerAddresses, TransferArgs, payload, wait_for_parent_exit};
 use anyhow::{Result, anyhow};
 use obelysk_coordinator::Admissions;
-use obelysk_node::identity::unix_now;
-use obelysk_node::transport::quinn::{Connection, RecvStream, SendStream};
-use obelysk_node::transport::rustls::sign::SingleCertAndKey;
-use obelysk_node::transport::{
+use obelysk_net::identity::unix_now;
+use obelysk_net::transport::quinn::{Connection, RecvStream, SendStream};
+use obelysk_net::transport::rustls::sign::SingleCertAndKey;
+use obelysk_net::transport::{
     Accepted, Fingerprint, Listener, MemorySource, PartialBlobs, ServerTls, Transport,
     answer_fetch, answer_offer, raise_limits_for_member, read_message, write_message,
 };

@@ -13,8 +13,8 @@ use args::{AutoscaleArgs, MAX_NODES_PER_MACHINE};
 use obelysk_coordinator::core::autoscale::{
     Action, Autoscaler, Observation, PROVIDER_BACKOFF, Verb, machine_prefix, runs_on,
 };
-use obelysk_node::identity::{FolderLock, TokenId};
-use obelysk_node::service::supply::{self, AutoscalerReport, Overview};
+use obelysk_net::identity::{FolderLock, TokenId};
+use obelysk_net::service::supply::{self, AutoscalerReport, Overview};
 use obelysk_protocol::wire::{Message, NodeDrain, NodeState, TokenRevoke, WorkerEntry};
 use provider::Provider;
 use serde_json::{Value, json};

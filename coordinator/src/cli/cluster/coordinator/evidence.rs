@@ -8,7 +8,7 @@ use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use obelysk_coordinator::SuiteChecker;
 use obelysk_coordinator::evidence::{Case, Evidence, charge};
-use obelysk_node::engine::{Checker as _, Verdict};
+use obelysk_net::engine::{Checker as _, Verdict};
 use std::path::Path;
 
 /// Runs `coordinator evidence`.

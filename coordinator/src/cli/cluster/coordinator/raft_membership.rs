@@ -10,7 +10,7 @@ use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, hex};
 use obelysk_coordinator_server::overview::{Request, Storage};
-use obelysk_node::identity::unix_now;
+use obelysk_net::identity::unix_now;
 use obelysk_protocol::wire::{KeptGet, Message, PeerLead, PeerRemove, Peers, PeersGet};
 use std::collections::BTreeMap;
 

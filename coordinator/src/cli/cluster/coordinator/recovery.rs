@@ -10,8 +10,8 @@ use crate::cli::common::output::{Out, format_size};
 use clap::Args;
 use obelysk_coordinator::CoordinatorConfig;
 use obelysk_coordinator::server::recovery::{self, Keep, RecoveryError, Summary};
-use obelysk_node::identity::FolderLock;
-use obelysk_node::service::Dialer;
+use obelysk_net::identity::FolderLock;
+use obelysk_net::service::Dialer;
 use serde_json::json;
 use std::path::PathBuf;
 

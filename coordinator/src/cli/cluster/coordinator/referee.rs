@@ -5,9 +5,10 @@
 use crate::cli::common::home::name_of;
 use crate::cli::common::output::Out;
 use obelysk_model::weights::segment_shapes;
-use obelysk_node::engine::Engine;
-use obelysk_node::machine::MemoryBudget;
-use obelysk_node::{CacheLimits, ModelFolder, SuiteEngine};
+use obelysk_net::engine::Engine;
+use obelysk_node::{CacheLimits, SuiteEngine};
+use obelysk_runtime::machine::MemoryBudget;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use std::sync::Arc;
 
 /// Maximum weight size of a work item that the coordinator will rerun. Proving it takes about three

@@ -2,7 +2,7 @@
 
 use obelysk_coordinator::SdkExtension;
 use obelysk_coordinator_server::Registrar;
-use obelysk_node::identity::Id;
+use obelysk_net::identity::Id;
 use obelysk_runtime::host::LogHost;
 use obelysk_runtime::models::home::HomeFolder;
 use obelysk_runtime::register::on_cluster::run_detached;

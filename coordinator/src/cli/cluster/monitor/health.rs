@@ -8,8 +8,8 @@ use obelysk_coordinator::identity::MAX_SKEW_S;
 use obelysk_coordinator_server::overview::{
     CoordinatorStatus, ModelSupply, Overview, Request, SERVICE, Storage,
 };
-use obelysk_node::identity::unix_now;
-use obelysk_node::service::supply::Obstacle;
+use obelysk_net::identity::unix_now;
+use obelysk_net::service::supply::Obstacle;
 use obelysk_protocol::wire::{JobEntry, JobState, NodeState, Status};
 use serde_json::{Value, json};
 use std::time::Duration;

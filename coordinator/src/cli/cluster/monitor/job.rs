@@ -17,8 +17,8 @@ use crate::cli::common::output::{Out, format_size, hex};
 use obelysk_coordinator_server::{
     FAILED, SUBMISSIONS_SERVICE, SubmissionStatus, is_cancellation, overview,
 };
-use obelysk_node::WorkKind;
-use obelysk_node::identity::Id;
+use obelysk_net::engine::WorkKind;
+use obelysk_net::identity::Id;
 use obelysk_protocol::wire::{ItemEntry, ItemPhase, JobEntry, LogEntry, MAX_PAGE};
 use obelysk_sdk::{JobKind, JobStatus};
 use serde_json::json;

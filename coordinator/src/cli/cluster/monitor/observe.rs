@@ -6,8 +6,8 @@ use crate::cli::common::exit::Failure;
 use chrono::{DateTime, SecondsFormat, Utc};
 use obelysk_coordinator_server::is_cancellation;
 use obelysk_coordinator_server::overview::Overview;
-use obelysk_node::WorkKind;
-use obelysk_node::identity::Id;
+use obelysk_net::engine::WorkKind;
+use obelysk_net::identity::Id;
 use obelysk_protocol::wire::{
     ItemEntry, ItemPhase, JobEntry, JobItemsGet, JobLog, JobLogAfter, JobState, JobsAfter,
     LogEntry, Message, NodeState, Status, StatusGet, WorkerEntry, WorkersAfter,
@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 impl AdminClient {
     /// Fetches the cluster-wide totals.
     pub async fn status(&self) -> Result<Status, Failure> {
-        let unix_s = obelysk_node::identity::unix_now();
+        let unix_s = obelysk_net::identity::unix_now();
         match self
             .request(Message::StatusGet(StatusGet { unix_s }))
             .await?

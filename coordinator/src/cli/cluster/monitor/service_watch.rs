@@ -1,7 +1,7 @@
 //! Polls a service of the leader that answers each request with one frame.
 
 use crate::cli::cluster::admin_client::AdminClient;
-use obelysk_node::service::{self, LeaderStream};
+use obelysk_net::service::{self, LeaderStream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -10,7 +10,7 @@ use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size, hex, plural};
 use obelysk_coordinator_server::overview::Request;
-use obelysk_node::WorkKind;
+use obelysk_net::engine::WorkKind;
 use obelysk_protocol::wire::{ItemPhase, NodeState, Status};
 
 /// Runs `status`.

@@ -3,8 +3,7 @@
 //! identity and exits with its parent.
 
 use super::doctor::low_memory_warning;
-use super::join_token;
-use super::settings;
+use super::{join_token, settings};
 use crate::cli::args::JoinArgs;
 use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::device;
@@ -16,17 +15,21 @@ use obelysk_cuda::CudaBackend;
 use obelysk_cuda::gpu::Gpu;
 use obelysk_cuda::groups::{form_group, partition};
 use obelysk_model::infer::products::ProductCache;
-use obelysk_node::error::{NodeError, TransportError};
-use obelysk_node::identity::{IdentityError, MachineSecret};
+use obelysk_net::error::{NodeError, TransportError};
+use obelysk_net::identity::{IdentityError, IdentityStore, MachineSecret, Token};
+use obelysk_net::watch::WatchExt as _;
 use obelysk_node::model_cache::{ModelStorage, merge_cache};
 use obelysk_node::resources::ProcessResources;
 use obelysk_node::suites::ModelEngine;
-use obelysk_node::watch::WatchExt as _;
 use obelysk_node::worker::{is_ban, shutdown_signal};
 use obelysk_node::{
-    CacheLimits, Encoder, ExitReason, IdentityStore, Leave, ModelFolder, Node, NodeSettings,
-    ProcessMember, StageHost, SuiteEngine, Token, calibration, hidden, machine,
+    CacheLimits, ExitReason, Leave, Node, NodeSettings, ProcessMember, StageHost, SuiteEngine,
+    calibration,
 };
+use obelysk_runtime::machine;
+use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_runtime::proving::hidden;
+use obelysk_runtime::register::encoder::Encoder;
 use obelysk_sdk::error::RequestError;
 use std::io::Read as _;
 use std::os::fd::AsFd as _;

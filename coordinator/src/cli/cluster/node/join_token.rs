@@ -2,8 +2,7 @@
 //! is never printed or logged.
 
 use crate::cli::common::exit::Failure;
-use obelysk_node::Token;
-use obelysk_node::identity::{MAX_TOKEN_BYTES, read_private_text};
+use obelysk_net::identity::{MAX_TOKEN_BYTES, Token, read_private_text};
 use std::io::{BufRead as _, Read as _};
 use std::path::Path;
 use zeroize::Zeroizing;

@@ -7,8 +7,8 @@ use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
-use obelysk_node::identity::Id;
-use obelysk_node::service::supply::{self, NodeSupply, Problem};
+use obelysk_net::identity::Id;
+use obelysk_net::service::supply::{self, NodeSupply, Problem};
 use obelysk_protocol::wire::{NodeEntry, NodeState};
 use serde_json::{Value, json};
 

@@ -22,9 +22,9 @@ use obelysk_model::validate::internal::ProofSize;
 use obelysk_model::validate::{
     self, Cost, Costs, DEFAULT_RATE, Outcome, ResourceEstimate, Validation,
 };
-use obelysk_node::model_folder::REGISTERED_FILE;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_runtime::extension::Extension as _;
+use obelysk_runtime::models::model_folder::REGISTERED_FILE;
 use obelysk_runtime::register::contract;
 use obelysk_sdk::RegisterOptions;
 use serde_json::json;

@@ -5,10 +5,13 @@ use crate::cli::common::output::Out;
 use obelysk_model::infer::generate_batch;
 use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_model::store;
-use obelysk_node::{Encoder, NodeBackend, NodeSuite, local_prover, usage};
+use obelysk_net::usage;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_runtime::models::defaults::LATEST;
+use obelysk_runtime::proving::local_prover;
 use obelysk_runtime::register::commit_folder;
+use obelysk_runtime::register::encoder::Encoder;
+use obelysk_runtime::{NodeBackend, NodeSuite};
 use obelysk_sdk::RegisterOptions;
 
 /// Two layers of SmolLM2-135M. Their proof exceeds the CPU's caches, as real proofs do.

@@ -3,9 +3,9 @@
 use super::steps::{ProvingTimes, RunReport, StepReport};
 use obelysk_model::validate::internal::{Caches, OperationCounts, ProofSize, Run, StepEstimate};
 use obelysk_model::validate::{Costs, ResourceEstimate};
-use obelysk_node::machine::MemoryBudget;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::machine::MemoryBudget;
 use obelysk_runtime::proving::prices::PRICES;
 use obelysk_shard::codeword_cache::CodewordCache;
 use serde::Serialize;

@@ -16,10 +16,10 @@ use obelysk_endpoint::checkpoint::LogKey;
 use obelysk_endpoint::log::{Body, Kind, Line};
 use obelysk_endpoint::receipt::ClientReceipts;
 use obelysk_model::embedding::embedding;
-use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_response::reply::EndTokens;
 use obelysk_runtime::models::model_files::ModelFiles;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_sdk::WarningCode;
 use std::collections::BTreeMap;
 

@@ -30,8 +30,8 @@ use obelysk_endpoint::audit::{
 };
 use obelysk_endpoint::log::{self, DataKey, LogError};
 use obelysk_endpoint::receipt::ClientReceipts;
-use obelysk_node::ModelFolder;
 use obelysk_runtime::cluster::remote::{ClusterClient, GenerateOn};
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_sdk::WarningCode;
 use private::ReportEncryption;
 use rerun::ModelAnswers;

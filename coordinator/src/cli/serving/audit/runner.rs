@@ -5,12 +5,12 @@ use crate::cli::common::output::Out;
 use obelysk_model::infer::int16::score::{GivenCompletion, Measured, ScoreError, measure};
 use obelysk_model::infer::{BatchGenerator, InferError, sample_batch};
 use obelysk_model::{StoredModel, WeightSource};
-use obelysk_node::ModelFolder;
-use obelysk_node::service::generate::{Prompt, Request};
+use obelysk_net::service::generate::{Prompt, Request};
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::lists::{SequenceLists, TokenMask, check_model};
 use obelysk_runtime::cluster::remote::{ClusterClient, generation_cache_bytes};
 use obelysk_runtime::inference::score::measure_on_cluster;
+use obelysk_runtime::models::model_folder::ModelFolder;
 
 /// The local or remote runner of a model.
 pub enum Runner<'a> {

@@ -15,7 +15,7 @@ pub use discover::{discover, find_credential};
 use obelysk_coordinator::Admissions;
 pub use obelysk_coordinator::server::relay_access::RelayAccess;
 use obelysk_coordinator::server::relay_access::{KeyIssuer, KeyRequest};
-use obelysk_node::CoordinatorAddress;
+use obelysk_net::CoordinatorAddress;
 use obelysk_relay::{Member, Membership, Relay, RelayConfig, RelayOptions};
 use obelysk_runtime::cluster::blocking::Runtime;
 use std::net::SocketAddr;

@@ -17,7 +17,7 @@ use crate::cli::common::exit::Failure;
 use crate::cli::common::output::format_size;
 use crate::cli::tools::secrets::loaded::variable;
 use data_encoding::BASE64URL_NOPAD;
-use obelysk_node::backoff::Backoff;
+use obelysk_net::backoff::Backoff;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::Value;

@@ -17,7 +17,7 @@ use crate::cli::cluster::monitor::observe::format_timestamp;
 use crate::cli::common::exit::Failure;
 use crate::cli::tools::secrets::loaded::variable;
 use data_encoding::BASE64;
-use obelysk_node::identity::unix_now;
+use obelysk_net::identity::unix_now;
 use serde_json::json;
 use std::io::{self, Cursor, Read};
 

@@ -12,7 +12,7 @@ use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::format_size;
 use crate::cli::serving::relay::{discover, find_credential};
-use obelysk_node::CoordinatorAddress;
+use obelysk_net::CoordinatorAddress;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::io::{Seek as _, SeekFrom};

@@ -2,7 +2,7 @@
 //! it is found before the time for proving is spent.
 
 use crate::cli::stored;
-use obelysk_node::ModelFolder;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::register::limits::proof_bytes;
 
 /// The size of a report.

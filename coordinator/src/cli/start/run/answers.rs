@@ -6,7 +6,7 @@ use crate::cli::common::home::read_bounded;
 use crate::cli::common::log_append;
 use obelysk_endpoint::log::Answer as LogAnswer;
 use obelysk_endpoint::{ProofId, SamplingJson};
-use obelysk_node::identity::write_private;
+use obelysk_net::identity::write_private;
 use obelysk_protocol::transcript::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -7,8 +7,8 @@ use super::steps::Run;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::output::heartbeat;
 use obelysk_endpoint::SamplingJson;
-use obelysk_node::ModelFolder;
-use obelysk_node::identity::write_private;
+use obelysk_net::identity::write_private;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use serde_json::{Value, json};
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 

@@ -28,7 +28,7 @@ use crate::cli::serving::stores::{ClusterSelection, ReportSize, Stores, estimate
 use crate::cli::tools::secrets::loaded;
 use args::{RunArgs, Step};
 use model_spec::ModelSpec;
-use obelysk_node::identity::{FolderLock, IdentityError, private_folder, unix_now};
+use obelysk_net::identity::{FolderLock, IdentityError, private_folder, unix_now};
 use obelysk_protocol::circuit::sampling::TEMPERATURE_PARTS;
 use serde_json::{Value, json};
 use state::{RunState, STATE_FILE, StepRecord};

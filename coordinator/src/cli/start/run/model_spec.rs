@@ -9,10 +9,9 @@ use crate::cli::model::register::{self, cache_folder, find_preset, is_model_file
 use obelysk_model::fetch::Source;
 use obelysk_model::import::file::FileFormat;
 use obelysk_model::preset::{self, Preset};
-use obelysk_node::ModelFolder;
-use obelysk_node::model_folder::REGISTERED_FILE;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
 use obelysk_runtime::cluster::remote::{self, ClusterClient, GenerateOn};
+use obelysk_runtime::models::model_folder::{ModelFolder, REGISTERED_FILE};
 use obelysk_runtime::models::pocket::{self, POCKET};
 use std::ffi::OsString;
 use std::path::Path;

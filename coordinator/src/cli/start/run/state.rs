@@ -7,7 +7,7 @@
 use super::args::Step;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::read_bounded;
-use obelysk_node::identity::{unix_now, write_private};
+use obelysk_net::identity::{unix_now, write_private};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;

@@ -9,7 +9,7 @@ use crate::cli::common::exit::Failure;
 use crate::cli::common::output::Out;
 use crate::cli::proving::verify;
 use crate::cli::serving::stores::Uploaded;
-use obelysk_node::identity::write_private;
+use obelysk_net::identity::write_private;
 use serde::Serialize;
 use serde_json::{Value, json};
 

@@ -9,7 +9,7 @@ use obelysk_model::infer::BatchGenerator;
 use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_model::store::segment_file;
 use obelysk_model::{StoredModel, WeightSource};
-use obelysk_node::usage;
+use obelysk_net::usage;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use serde::Serialize;
 use std::time::{Duration, Instant};

@@ -13,10 +13,11 @@ use obelysk_coordinator::bench::{Model, input_variant};
 use obelysk_cuda::ceilings::{Ceilings, Work, recomputed_symbols, work};
 use obelysk_cuda::metered::{Metered, Times};
 use obelysk_cuda::{BenchmarkSize, CudaBackend, Device, attempt};
-use obelysk_node::local_prover::{self, MeteredProver};
-use obelysk_node::{DeviceChoice, ModelFolder, ModelFolderError};
+use obelysk_node::DeviceChoice;
 use obelysk_protocol::circuit::{PublicInput, build_with_form, exp_tables};
 use obelysk_protocol::verifier::proof::Proof;
+use obelysk_runtime::models::model_folder::{ModelFolder, ModelFolderError};
+use obelysk_runtime::proving::local_prover::{self, MeteredProver};
 use obelysk_shard::job::JobError;
 use obelysk_shard::local::Phases;
 use obelysk_shard::registration::{Codewords, committed_bytes, oracle_path};
@@ -371,8 +372,8 @@ fn print_row(out: &Out, row: &Row) {
 pub(super) mod tests {
     use super::*;
     use obelysk_model::toy::{self, Int16Toy};
-    use obelysk_node::{NodeBackend, NodeSuite};
     use obelysk_protocol::verifier::registered::SecurityParams;
+    use obelysk_runtime::{NodeBackend, NodeSuite};
     use obelysk_shard::registration::register;
     use obelysk_test_gpu::host::Host;
     use std::path::Path;

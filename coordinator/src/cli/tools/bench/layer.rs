@@ -8,15 +8,14 @@
 
 use super::args::LayerArgs;
 use super::continued::{self, ContinuedRow};
-use super::layout;
-use super::{Row, bytes_per_weight, measure, measure_peak_rates, on_threads, print_row};
+use super::{Row, bytes_per_weight, layout, measure, measure_peak_rates, on_threads, print_row};
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
 use obelysk_coordinator::bench::{Model, RandomLayers};
 use obelysk_model::random_model::Shape;
 use obelysk_model::{StoredModel, WeightSource as _, store};
-use obelysk_node::usage;
+use obelysk_net::usage;
 use obelysk_runtime::inference::products;
 use obelysk_runtime::proving::caches;
 use obelysk_runtime::ungrouped::trees::trees_name;

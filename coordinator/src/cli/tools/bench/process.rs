@@ -3,8 +3,8 @@
 
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use anyhow::anyhow;
-use obelysk_node::model_folder::REGISTERED_FILE;
-use obelysk_node::{ModelFolder, usage};
+use obelysk_net::usage;
+use obelysk_runtime::models::model_folder::{ModelFolder, REGISTERED_FILE};
 use serde::Serialize;
 use serde_json::Value;
 use std::io::{BufRead as _, BufReader};

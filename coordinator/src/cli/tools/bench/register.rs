@@ -15,7 +15,7 @@ use obelysk_model::quantise::QuantiseOptions;
 use obelysk_model::random_model::Shape;
 use obelysk_model::steps::Plan;
 use obelysk_model::tiny::{MIN_VOCAB, seeded_bytes, write_seeded};
-use obelysk_node::usage;
+use obelysk_net::usage;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::path::{Path, PathBuf};

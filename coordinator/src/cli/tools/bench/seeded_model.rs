@@ -8,7 +8,7 @@ use crate::cli::common::output::{Out, hex};
 use crate::cli::model::register::RegisterOptions;
 use obelysk_coordinator::bench::blank_registration;
 use obelysk_model::random_model::{RandomModel, Shape};
-use obelysk_node::ModelFolder;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use std::path::Path;
 
 /// Fixed seed for the random weights.

@@ -16,7 +16,7 @@ use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{read_bounded, write_atomic};
 use crate::cli::common::output::Out;
 use args::{EncryptedFileArgs, RecipientArgs, SecretsCommand};
-use obelysk_node::identity::write_private;
+use obelysk_net::identity::write_private;
 use serde_json::json;
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// An index into the automaton's states.
-pub type StateId = u16;
+pub(crate) type StateId = u16;
 /// The state after bytes that begin no reply.
-pub const DEAD: StateId = 0;
+pub(crate) const DEAD: StateId = 0;
 /// Marks a transition that has not been computed.
 const UNKNOWN: StateId = StateId::MAX;
 /// The steps that a state and each of its positions cost. A step stands for up to 8 bytes.
@@ -22,7 +22,7 @@ const MAX_CACHED_STEPS: usize = 1 << 20;
 const _: () = assert!((MAX_CACHED_STEPS + MAX_MATCH_STEPS) / STATE_STEPS < UNKNOWN as usize);
 
 /// The states of one reply.
-pub struct Automaton {
+pub(crate) struct Automaton {
     grammar: Arc<Grammar>,
     parser: Parser,
     /// The positions of each state, in ascending order.
@@ -36,7 +36,7 @@ pub struct Automaton {
 }
 
 impl Automaton {
-    pub fn new(grammar: Arc<Grammar>) -> Self {
+    pub(crate) fn new(grammar: Arc<Grammar>) -> Self {
         Self {
             grammar,
             parser: Parser::new(),
@@ -50,7 +50,7 @@ impl Automaton {
     }
 
     /// Returns the state before the first byte.
-    pub fn start(&mut self) -> Result<StateId> {
+    pub(crate) fn start(&mut self) -> Result<StateId> {
         self.parser.begin();
         self.parser.enter(self.grammar.start);
         self.settle()
@@ -58,7 +58,7 @@ impl Automaton {
 
     /// Grants the steps of another token. If the cache is full, drops all states but `state`.
     /// Returns that state's id.
-    pub fn begin_token(&mut self, state: StateId) -> Result<StateId> {
+    pub(crate) fn begin_token(&mut self, state: StateId) -> Result<StateId> {
         self.parser.budget.refill();
         if self.cached_steps < MAX_CACHED_STEPS {
             return Ok(state);
@@ -103,7 +103,7 @@ impl Automaton {
     }
 
     #[inline]
-    pub fn next(&mut self, state: StateId, byte: u8) -> Result<StateId> {
+    pub(crate) fn next(&mut self, state: StateId, byte: u8) -> Result<StateId> {
         match self.transitions[state as usize][byte as usize] {
             UNKNOWN => self.add_transition(state, byte),
             next => Ok(next),
@@ -124,12 +124,12 @@ impl Automaton {
     }
 
     /// Returns the state after more bytes.
-    pub fn read(&mut self, state: StateId, bytes: &[u8]) -> Result<StateId> {
+    pub(crate) fn read(&mut self, state: StateId, bytes: &[u8]) -> Result<StateId> {
         (bytes.iter()).try_fold(state, |state, &byte| self.next(state, byte))
     }
 
     /// Returns the state after a token, whose bytes lead to the state `as_text`.
-    pub fn read_token(
+    pub(crate) fn read_token(
         &mut self,
         state: StateId,
         id: u32,
@@ -157,23 +157,23 @@ impl Automaton {
     }
 
     /// Whether an end token may follow.
-    pub fn can_end(&self, state: StateId) -> bool {
+    pub(crate) fn can_end(&self, state: StateId) -> bool {
         self.frames(state).any(|frame| *frame == Frame::Node(END))
     }
 
     /// Whether the last token was an end token after a whole reply.
-    pub fn has_ended(&self, state: StateId) -> bool {
+    pub(crate) fn has_ended(&self, state: StateId) -> bool {
         self.frames(state).any(|frame| *frame == Frame::Ended)
     }
 
     /// Whether the last bytes may belong to a plain text.
-    pub fn is_in_text(&self, state: StateId) -> bool {
+    pub(crate) fn is_in_text(&self, state: StateId) -> bool {
         self.frames(state)
             .any(|frame| matches!(frame, Frame::Text(..)))
     }
 
     /// Returns the tokens that the grammar names here.
-    pub fn named_tokens(&self, state: StateId) -> Vec<u32> {
+    pub(crate) fn named_tokens(&self, state: StateId) -> Vec<u32> {
         let token = |frame: &Frame| match *frame {
             Frame::Node(node) => match self.grammar.nodes[node as usize] {
                 Node::Token(id, _) => Some(id),
@@ -186,7 +186,7 @@ impl Automaton {
 
     /// Returns `n` if, among the runs of up to `longest` ordinary characters, exactly those of up
     /// to `n` are allowed.
-    pub fn ordinary_room(&self, state: StateId, longest: u32) -> Option<u32> {
+    pub(crate) fn ordinary_room(&self, state: StateId, longest: u32) -> Option<u32> {
         let mut largest = Some(0);
         for frame in self.frames(state) {
             match frame.ordinary_room(&self.grammar) {
@@ -197,11 +197,11 @@ impl Automaton {
         largest
     }
 
-    pub fn cached_mask(&self, state: StateId) -> Option<&TokenMask> {
+    pub(crate) fn cached_mask(&self, state: StateId) -> Option<&TokenMask> {
         self.masks.get(&state)
     }
 
-    pub fn cache_mask(&mut self, state: StateId, mask: TokenMask) {
+    pub(crate) fn cache_mask(&mut self, state: StateId, mask: TokenMask) {
         self.cached_steps += mask.words().len() / 2;
         self.masks.insert(state, mask);
     }

@@ -93,7 +93,7 @@ pub enum Frame {
 
 impl Frame {
     /// Returns `n` if the allowed runs of ordinary characters are exactly those of up to `n`.
-    pub fn ordinary_room(&self, grammar: &Grammar) -> Option<u32> {
+    pub(crate) fn ordinary_room(&self, grammar: &Grammar) -> Option<u32> {
         match *self {
             Self::String(id, state) => match &grammar.rules.rules[id as usize] {
                 Rule::String(rule) => rule.ordinary_room(state),

@@ -77,7 +77,10 @@ impl<'a, 'b> Algebra<'a, 'b> {
     }
 
     /// Returns the values that meet all terms.
-    pub fn expand_all(&mut self, terms: impl IntoIterator<Item = Term>) -> Result<Shapes<'a>> {
+    pub(crate) fn expand_all(
+        &mut self,
+        terms: impl IntoIterator<Item = Term>,
+    ) -> Result<Shapes<'a>> {
         let mut terms = terms.into_iter();
         let mut shapes = (terms.next()).map_or_else(|| Ok(Shape::all()), |x| self.expand(x))?;
         for term in terms {
@@ -87,7 +90,11 @@ impl<'a, 'b> Algebra<'a, 'b> {
         Ok(shapes)
     }
 
-    pub fn intersect(&mut self, these: &[Shape<'a>], those: &[Shape<'a>]) -> Result<Shapes<'a>> {
+    pub(crate) fn intersect(
+        &mut self,
+        these: &[Shape<'a>],
+        those: &[Shape<'a>],
+    ) -> Result<Shapes<'a>> {
         self.budget
             .spend_each(these.len(), those.len().div_ceil(4))?;
         let mut shapes = Vec::new();
@@ -118,7 +125,7 @@ impl<'a, 'b> Algebra<'a, 'b> {
         })
     }
 
-    pub fn has_string(&mut self, strings: &Strings<'a>, text: &str) -> Result<bool> {
+    pub(crate) fn has_string(&mut self, strings: &Strings<'a>, text: &str) -> Result<bool> {
         if let Some(constants) = &strings.constants {
             self.budget.spend(1 + text.len() / 64)?;
             return Ok(constants.contains(text));
@@ -232,7 +239,7 @@ impl<'a, 'b> Algebra<'a, 'b> {
     }
 
     /// Removes the shapes that need a member or an item whose terms conflict.
-    pub fn without_conflicts(&mut self, shapes: Shapes<'a>) -> Result<Shapes<'a>> {
+    pub(crate) fn without_conflicts(&mut self, shapes: Shapes<'a>) -> Result<Shapes<'a>> {
         let mut kept = Vec::new();
         'shapes: for shape in shapes {
             let needed: Vec<&Terms> = match &shape.kind {

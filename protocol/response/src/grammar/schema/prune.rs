@@ -8,7 +8,7 @@ use crate::grammar::rules::{ArrayRule, Member, ObjectRule, Rule, RuleId, Rules, 
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Finds which values of one schema have a text.
-pub struct Pruner {
+pub(crate) struct Pruner {
     /// The schema's own value, which the others follow.
     root: ValueId,
     has_text: Vec<bool>,
@@ -20,7 +20,7 @@ pub struct Pruner {
 
 impl Pruner {
     /// Prepares for the values that are added to these rules from now on.
-    pub const fn new(rules: &Rules) -> Self {
+    pub(crate) const fn new(rules: &Rules) -> Self {
         Self {
             root: rules.values.len() as ValueId,
             has_text: Vec::new(),
@@ -94,7 +94,7 @@ impl Pruner {
     }
 
     /// Prunes what the root reaches. Returns the first keyword there that is not enforced.
-    pub fn prune(mut self, rules: &mut Rules, budget: &mut Budget) -> Result<Option<Gap>> {
+    pub(crate) fn prune(mut self, rules: &mut Rules, budget: &mut Budget) -> Result<Option<Gap>> {
         self.find_texts(rules, budget)?;
         let mut visited = BTreeSet::new();
         let mut pending = vec![self.root];

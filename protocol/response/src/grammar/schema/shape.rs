@@ -236,7 +236,7 @@ impl Numbers {
 }
 
 impl Arrays {
-    pub fn of_length(length: Count) -> Self {
+    pub(crate) fn of_length(length: Count) -> Self {
         Self {
             length,
             ..Self::default()
@@ -244,7 +244,7 @@ impl Arrays {
     }
 
     /// Returns the arrays that have an item at an index, which meets a term.
-    pub fn with_item(index: usize, term: Term) -> Self {
+    pub(crate) fn with_item(index: usize, term: Term) -> Self {
         let mut prefix = vec![Terms::new(); index];
         prefix.push([term].into());
         Self {
@@ -260,7 +260,7 @@ impl Arrays {
 
 impl<'a> Objects<'a> {
     /// Returns the objects that have a member, which meets these terms.
-    pub fn with_member(name: &'a str, terms: impl IntoIterator<Item = Term>) -> Self {
+    pub(crate) fn with_member(name: &'a str, terms: impl IntoIterator<Item = Term>) -> Self {
         Self {
             named: [(name, terms.into_iter().collect())].into(),
             required: [name].into(),
@@ -268,7 +268,7 @@ impl<'a> Objects<'a> {
         }
     }
 
-    pub fn with_members(names: BTreeSet<&'a str>) -> Self {
+    pub(crate) fn with_members(names: BTreeSet<&'a str>) -> Self {
         Self {
             named: names.iter().map(|&name| (name, Terms::new())).collect(),
             required: names,
@@ -276,7 +276,7 @@ impl<'a> Objects<'a> {
         }
     }
 
-    pub fn without_member(name: &'a str) -> Self {
+    pub(crate) fn without_member(name: &'a str) -> Self {
         Self {
             named: [(name, [Term::Never].into())].into(),
             ..Self::default()

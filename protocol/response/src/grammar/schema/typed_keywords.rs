@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 
 /// The keywords of each type, in the order in which they are read.
 #[rustfmt::skip]
-pub const TYPED_KEYWORDS: [(&str, &[&str]); 4] = [
+pub(crate) const TYPED_KEYWORDS: [(&str, &[&str]); 4] = [
     ("number", &["minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf"]),
     ("string", &["minLength", "maxLength", "format", "pattern"]),
     ("array", &[
@@ -45,7 +45,7 @@ fn unrestricted<'a>(all: impl Into<Shape<'a>>, is_valid: bool) -> Shapes<'a> {
 }
 
 impl<'a> Algebra<'a, '_> {
-    pub fn typed_keyword(&mut self, keyword: Place, is_valid: bool) -> Result<Shapes<'a>> {
+    pub(crate) fn typed_keyword(&mut self, keyword: Place, is_valid: bool) -> Result<Shapes<'a>> {
         let document = self.document;
         let name = document.key(keyword);
         self.budget

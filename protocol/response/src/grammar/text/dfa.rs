@@ -6,8 +6,8 @@ use crate::grammar::budget::Budget;
 use std::collections::BTreeMap;
 
 /// The target of a letter after which no string is accepted.
-pub const DEAD: u32 = u32::MAX;
-pub const LAST_LETTER: u32 = letter(char::MAX as u32);
+pub(crate) const DEAD: u32 = u32::MAX;
+pub(crate) const LAST_LETTER: u32 = letter(char::MAX as u32);
 /// The steps that a state costs beside its edges.
 const STATE_STEPS: usize = 12;
 
@@ -46,7 +46,7 @@ impl<T> State<T> {
 
 impl State {
     /// Returns the edges of the letters from `first` to `last`.
-    pub fn edges_between(&self, first: u32, last: u32) -> &[Edge] {
+    pub(crate) fn edges_between(&self, first: u32, last: u32) -> &[Edge] {
         let after = |letter| self.edges.partition_point(|edge| edge.first <= letter);
         &self.edges[after(first) - 1..after(last)]
     }
@@ -65,7 +65,7 @@ impl Dfa {
     }
 
     /// Builds the states that `start` reaches. A target of `None` is dead.
-    pub fn explore<K: Clone + Ord>(
+    pub(crate) fn explore<K: Clone + Ord>(
         start: K,
         budget: &mut Budget,
         mut expand: impl FnMut(&K, &mut Budget) -> Result<State<Option<K>>>,
@@ -220,7 +220,7 @@ impl Dfa {
         !start.accepts && start.edges.iter().all(|edge| edge.target == DEAD)
     }
 
-    pub fn is_universal(&self) -> bool {
+    pub(crate) fn is_universal(&self) -> bool {
         let is_live = |edge: &Edge| edge.target != DEAD;
         (self.states.iter()).all(|state| state.accepts && state.edges.iter().all(is_live))
     }

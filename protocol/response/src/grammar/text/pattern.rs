@@ -94,7 +94,7 @@ pub fn compile(source: &str, budget: &mut Budget) -> Result<Option<Dfa>> {
 
 /// Returns the automaton of the strings that match, or [`GrammarError::Regex`] with the reason why
 /// the pattern is refused.
-pub fn compile_for(source: &str, scope: Scope, budget: &mut Budget) -> Result<Dfa> {
+pub(crate) fn compile_for(source: &str, scope: Scope, budget: &mut Budget) -> Result<Dfa> {
     // The syntax tree takes a few hundred bytes for a character.
     budget.spend_each(source.len(), 32)?;
     let ast = syntax::parse(source, scope).map_err(GrammarError::Regex)?;

@@ -186,7 +186,7 @@ impl StringRule {
     }
 
     /// Returns `n` if the allowed runs of ordinary characters are exactly those of up to `n`.
-    pub fn ordinary_room(&self, at: StringState) -> Option<u32> {
+    pub(crate) fn ordinary_room(&self, at: StringState) -> Option<u32> {
         (at.partial == Partial::None && self.is_open[at.state as usize])
             .then(|| self.length.max - at.count)
     }
@@ -207,7 +207,7 @@ impl StringRule {
     }
 
     /// Like [`Self::read`], for a text in which each character stands for itself.
-    pub fn read_unquoted(
+    pub(crate) fn read_unquoted(
         &self,
         at: StringState,
         byte: u8,

@@ -8,7 +8,7 @@ use regex_syntax::ast::parse::ParserBuilder;
 
 /// The beginnings of the names of groups that stand for lookaheads.
 const POSITIVE_LOOKAHEAD: &str = "ahead";
-pub const NEGATIVE_LOOKAHEAD: &str = "not_ahead";
+pub(crate) const NEGATIVE_LOOKAHEAD: &str = "not_ahead";
 /// Maximum nesting of groups, which bounds the recursion over a syntax tree.
 const MAX_GROUP_DEPTH: u32 = 32;
 

@@ -17,7 +17,7 @@ fn unwrap_invalid(input: &str) -> Option<String> {
 }
 
 /// Returns the text of the input for these arguments. No two arguments have the same one.
-pub fn to_input(arguments: &str) -> String {
+pub(crate) fn to_input(arguments: &str) -> String {
     let is_object = crate::json::parse(arguments.as_bytes()).is_ok_and(|it| it.is_object());
     if is_object && unwrap_invalid(arguments).is_none() {
         return arguments.to_owned();
@@ -26,7 +26,7 @@ pub fn to_input(arguments: &str) -> String {
 }
 
 /// Inverts [`to_input`].
-pub fn from_input(input: &str) -> String {
+pub(crate) fn from_input(input: &str) -> String {
     unwrap_invalid(input).unwrap_or_else(|| input.to_owned())
 }
 

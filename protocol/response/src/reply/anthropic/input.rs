@@ -12,7 +12,7 @@ use crate::reply::tools::{chat_tool, leave_out_built_in};
 use serde_json::{Map, Value, json};
 
 /// The parameters that can change an answer in this API, and that a chat request would ignore.
-pub const OWN_PARAMETERS: [&str; 5] = [
+pub(crate) const OWN_PARAMETERS: [&str; 5] = [
     "output_config",
     "output_format",
     "stop_sequences",

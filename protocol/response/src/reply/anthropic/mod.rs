@@ -6,5 +6,7 @@ mod history;
 mod input;
 mod output;
 
-pub use input::{OWN_PARAMETERS, to_chat_request};
-pub use output::{MESSAGE_PREFIX, MessageWriter, error_body, print_message};
+pub(crate) use input::OWN_PARAMETERS;
+pub use input::to_chat_request;
+pub use output::{MESSAGE_PREFIX, error_body};
+pub(crate) use output::{MessageWriter, print_message};

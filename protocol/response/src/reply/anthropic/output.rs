@@ -13,11 +13,11 @@ pub const MESSAGE_PREFIX: &str = "msg_";
 const SIGNATURE: &str = "dW5zaWduZWQ=";
 
 /// The error code on which Anthropic's SDK stops sending `thread`, and repeats its request.
-pub const NO_THREADS: &str = "thread_unsupported_request";
+pub(crate) const NO_THREADS: &str = "thread_unsupported_request";
 
 /// Builds one message.
 #[derive(Default)]
-pub struct MessageWriter {
+pub(crate) struct MessageWriter {
     /// The message without its content; null before the first chunk.
     message: Value,
     /// The blocks so far, of which the last is open.
@@ -64,7 +64,7 @@ impl Block {
 impl MessageWriter {
     /// Translates a chat response that is not streamed. The `input` of each call is the text of its
     /// JSON, which [`print_message`] inserts.
-    pub fn response(&mut self, chat: &Value) -> Value {
+    pub(crate) fn response(&mut self, chat: &Value) -> Value {
         self.events(chat);
         let mut message = self.message.take();
         message["content"] = self.blocks.iter().map(Block::whole).collect();
@@ -73,7 +73,7 @@ impl MessageWriter {
     }
 
     /// Translates the next chunk to events. The chunk with `usage` ends the message.
-    pub fn events(&mut self, chunk: &Value) -> Vec<Value> {
+    pub(crate) fn events(&mut self, chunk: &Value) -> Vec<Value> {
         if let Some(extension) = chunk.get("obelysk") {
             self.extension = extension.clone();
         }
@@ -211,7 +211,7 @@ fn usage(input_tokens: &Value, output_tokens: &Value) -> Value {
 }
 
 /// Prints what [`MessageWriter::response`] returns, with each input as the model wrote it.
-pub fn print_message(message: &Value) -> String {
+pub(crate) fn print_message(message: &Value) -> String {
     let print_block = |block: &Value| match block["input"].as_str() {
         Some(input) => print_with(block, "input", input.trim_ascii()),
         None => block.to_string(),

@@ -127,7 +127,7 @@ pub fn to_chat_request(
 
 /// Restates the parameters that earlier levels report as ignored. This is not a part of
 /// [`to_chat_request`], which does not know the level.
-pub fn restate_parameters(fields: &mut Fields) {
+pub(crate) fn restate_parameters(fields: &mut Fields) {
     // Codex describes itself here.
     fields.remove(["client_metadata"]);
     let Some(Value::Object(mut reasoning)) = fields.get("reasoning").cloned() else {

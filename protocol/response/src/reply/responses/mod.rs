@@ -5,6 +5,7 @@ mod input;
 mod output;
 mod tools;
 
-pub use input::{ResponseContext, restate_parameters, to_chat_request};
+pub(crate) use input::restate_parameters;
+pub use input::{ResponseContext, to_chat_request};
 pub use output::{ResponseWriter, stored_items};
-pub use tools::ToolNames;
+pub(crate) use tools::ToolNames;

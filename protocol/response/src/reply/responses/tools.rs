@@ -18,7 +18,7 @@ const CUSTOM_SCHEMA: &str =
 /// Maps the name of each function that stands for a custom tool, or for one in a namespace, to the
 /// fields by which its calls' items name that tool.
 #[derive(Clone, Default)]
-pub struct ToolNames(BTreeMap<String, Value>);
+pub(crate) struct ToolNames(BTreeMap<String, Value>);
 
 fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
@@ -41,7 +41,7 @@ fn has_valid_name(namespace: &Value) -> bool {
 
 impl ToolNames {
     /// Reads a request's field `tools`.
-    pub fn of(tools: &Value) -> Self {
+    pub(crate) fn of(tools: &Value) -> Self {
         let mut names = Self::default();
         for tool in list(tools) {
             if tool["type"] == "namespace" && has_valid_name(tool) {
@@ -70,7 +70,7 @@ impl ToolNames {
 
     /// Returns the name of the function that a call's item names. Earlier releases do not read its
     /// namespace, so that counts only in a request which they refuse.
-    pub fn chat_name(&self, namespace: &Value, name: &str) -> String {
+    pub(crate) fn chat_name(&self, namespace: &Value, name: &str) -> String {
         if self.0.is_empty() {
             return name.to_owned();
         }
@@ -78,7 +78,7 @@ impl ToolNames {
     }
 
     /// Returns the type, the name and any namespace of an item that calls this function.
-    pub fn call_item(&self, name: &str) -> Value {
+    pub(crate) fn call_item(&self, name: &str) -> Value {
         let plain = || json!({ "type": "function_call", "name": name });
         self.0.get(name).cloned().unwrap_or_else(plain)
     }
@@ -86,14 +86,14 @@ impl ToolNames {
 
 /// Returns the input of a custom tool whose function was called with these arguments. A model that
 /// does not follow the schema has written the input itself.
-pub fn custom_input(arguments: &str) -> String {
+pub(crate) fn custom_input(arguments: &str) -> String {
     let input = member(arguments, "input").and_then(|text| serde_json::from_str(text).ok());
     input.unwrap_or_else(|| arguments.to_owned())
 }
 
 /// Returns the arguments for a custom tool's input. They are the `written` ones if the client has
 /// kept them, and else have the space that models write.
-pub fn custom_arguments(input: &str, written: &Value) -> String {
+pub(crate) fn custom_arguments(input: &str, written: &Value) -> String {
     match written.as_str() {
         Some(written) if custom_input(written) == input => written.to_owned(),
         _ => format!("{{\"input\": {}}}", json!(input)),

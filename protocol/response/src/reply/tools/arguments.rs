@@ -52,7 +52,7 @@ impl ArgumentTags {
 
     /// Consumes all arguments of a call. With [`Self::Pairs`], they are incomplete at the end of the
     /// text, because another could follow.
-    pub fn read_call(
+    pub(crate) fn read_call(
         self,
         cursor: &mut Cursor<'_>,
         name: &str,

@@ -94,6 +94,6 @@ pub fn is_json(text: &str) -> bool {
 }
 
 /// Whether a text is one JSON object.
-pub fn is_json_object(text: &str) -> bool {
+pub(crate) fn is_json_object(text: &str) -> bool {
     text.starts_with('{') && is_json(text)
 }

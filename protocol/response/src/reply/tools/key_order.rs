@@ -13,7 +13,7 @@ const NO_PARAMETERS: &str = r#"{"type":"object","properties":{}}"#;
 
 /// The text of each tool in a request.
 #[derive(Default)]
-pub struct WrittenTools(Vec<Box<RawValue>>);
+pub(crate) struct WrittenTools(Vec<Box<RawValue>>);
 
 /// Attaches the text of a tool's schema, unless printing the tool gives that text anyway.
 pub fn attach(tool: &mut Value, text: &str) {
@@ -25,17 +25,17 @@ pub fn attach(tool: &mut Value, text: &str) {
 
 impl WrittenTools {
     /// Reads a request's field `tools`.
-    pub fn read(tools: &RawValue) -> Self {
+    pub(crate) fn read(tools: &RawValue) -> Self {
         Self(serde_json::from_str(tools.get()).unwrap_or_default())
     }
 
     /// Returns the text of the tool with this index, or an empty one.
-    pub fn text(&self, index: usize) -> &str {
+    pub(crate) fn text(&self, index: usize) -> &str {
         self.0.get(index).map_or("", |tool| tool.get())
     }
 
     /// Returns the text of the schema of a chat request's `tool`, which has this index.
-    pub fn parameters(&self, index: usize, tool: &Value) -> String {
+    pub(crate) fn parameters(&self, index: usize, tool: &Value) -> String {
         let schema = &tool["function"]["parameters"];
         if schema.is_null() {
             return NO_PARAMETERS.to_owned();

@@ -5,7 +5,7 @@ use super::cursor::{Cursor, NoCall, is_json};
 use serde_json::Value;
 
 /// The special token that Gemma 4 writes around a string. Nothing inside is escaped.
-pub const GEMMA_QUOTE: &str = "<|\"|>";
+pub(crate) const GEMMA_QUOTE: &str = "<|\"|>";
 /// Maximum nesting of lists and objects, which bounds the recursion.
 const MAX_DEPTH: usize = 32;
 
@@ -21,7 +21,7 @@ pub fn object(members: &[String]) -> String {
 
 /// Translates a value whose strings have no quotation marks, so that only the schema's `types` tell
 /// the text `5` from the number.
-pub fn unquoted(text: &str, types: &[&str]) -> String {
+pub(crate) fn unquoted(text: &str, types: &[&str]) -> String {
     let trimmed = text.trim();
     let translated = if is_json(trimmed) {
         Some(trimmed.to_owned())

@@ -112,7 +112,7 @@ struct JsonCall<'a> {
 
 impl Notation {
     /// Whether the parser needs to see the special token with this name.
-    pub fn is_marker(&self, name: &str) -> bool {
+    pub(crate) fn is_marker(&self, name: &str) -> bool {
         let inner: &[&str] = match self.body {
             Body::Pairs => &["<arg_key>", "</arg_key>", "<arg_value>", "</arg_value>"],
             Body::Args => &["[CALL_ID]", "[ARGS]"],
@@ -123,18 +123,18 @@ impl Notation {
     }
 
     /// Whether the notation's tag occurs in a text.
-    pub fn is_tagged_in(&self, text: &str) -> bool {
+    pub(crate) fn is_tagged_in(&self, text: &str) -> bool {
         self.is_tagged && text.contains(self.opening)
     }
 
     /// Whether a template with this notation could have written a text with a call.
-    pub fn may_have_written(&self, text: &str) -> bool {
+    pub(crate) fn may_have_written(&self, text: &str) -> bool {
         !self.is_tagged || self.is_tagged_in(text)
     }
 
     /// Returns the beginning of a call of the tool `name`, or of any tool. It ends where a token
     /// usually does.
-    pub fn call_prefix(&self, name: Option<&str>) -> String {
+    pub(crate) fn call_prefix(&self, name: Option<&str>) -> String {
         let [start, before_name, after_name] = match self.body {
             Body::Json if !self.is_tagged => ["{\"name\": \"", "", "\","],
             Body::Json if self.closing.is_empty() => ["[{\"name\": \"", "", "\","],
@@ -169,7 +169,7 @@ impl Notation {
     }
 
     /// Whether the template writes the tags.
-    pub const fn is_tagged(&self) -> bool {
+    pub(crate) const fn is_tagged(&self) -> bool {
         self.is_tagged
     }
 
@@ -266,7 +266,7 @@ impl Notation {
     }
 
     /// Removes what follows the arguments of a call that began with a [`Header`].
-    pub fn read_closing(&self, text: &mut &str, has_tag: bool) -> Result<(), NoCall> {
+    pub(crate) fn read_closing(&self, text: &mut &str, has_tag: bool) -> Result<(), NoCall> {
         let mut cursor = Cursor(text);
         if self.body == Body::Json {
             cursor.require("}")?;

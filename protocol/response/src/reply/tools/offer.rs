@@ -7,7 +7,7 @@ use crate::reply::level::VerifierLevel;
 use serde_json::{Value, json};
 
 /// Maximum number of tools in a request, as at OpenAI.
-pub const MAX_TOOLS: usize = 128;
+pub(crate) const MAX_TOOLS: usize = 128;
 /// Maximum length of a tool's name. OpenAI allows 64, and the Model Context Protocol 128.
 pub const MAX_NAME_BYTES: usize = 128;
 
@@ -16,7 +16,7 @@ pub const STRICT: &str = "tools.strict";
 
 /// The tools that a request offers to the model.
 #[derive(Default)]
-pub struct ToolOffer {
+pub(crate) struct ToolOffer {
     /// The definitions for the chat template.
     pub tools: Vec<Value>,
     /// The text of each definition's `parameters`, if the level keeps their order.
@@ -35,7 +35,10 @@ pub struct ToolOffer {
 ///
 /// # Errors
 /// A definition is invalid, or `tool_choice` demands a tool that is not offered.
-pub fn take_offer(fields: &mut Fields, level: VerifierLevel) -> Result<ToolOffer, RequestError> {
+pub(crate) fn take_offer(
+    fields: &mut Fields,
+    level: VerifierLevel,
+) -> Result<ToolOffer, RequestError> {
     let sent: Vec<Value> = fields.take("tools", "a list")?.unwrap_or_default();
     let allows_several = fields.take("parallel_tool_calls", "true or false")?;
     let choice: Value = fields.take("tool_choice", "JSON")?.unwrap_or(json!("auto"));
@@ -155,7 +158,7 @@ fn read_definition(index: usize, tool: &Value) -> Result<(String, Value), Reques
 ///
 /// # Errors
 /// They are not a JSON object. The error names `path`.
-pub fn read_arguments(arguments: &Value, path: &str) -> Result<Value, RequestError> {
+pub(crate) fn read_arguments(arguments: &Value, path: &str) -> Result<Value, RequestError> {
     let parsed = match arguments {
         Value::String(text) if text.trim().is_empty() => Some(json!({})),
         Value::String(text) => serde_json::from_str(text).ok(),

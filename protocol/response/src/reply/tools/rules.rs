@@ -50,7 +50,7 @@ impl CallRules {
     }
 
     /// Whether the answer must begin with a call.
-    pub const fn demands_call(&self) -> bool {
+    pub(crate) const fn demands_call(&self) -> bool {
         self.demands_call
     }
 
@@ -60,7 +60,7 @@ impl CallRules {
     }
 
     /// Whether the request says so, instead of leaving it to the default.
-    pub const fn asks_for_several(&self) -> bool {
+    pub(crate) const fn asks_for_several(&self) -> bool {
         self.asks_for_several
     }
 
@@ -70,7 +70,7 @@ impl CallRules {
     }
 
     /// Returns the position in the request, the name and the schema of each strict tool.
-    pub fn strict_tools(&self) -> impl Iterator<Item = (usize, &str, &Value)> {
+    pub(crate) fn strict_tools(&self) -> impl Iterator<Item = (usize, &str, &Value)> {
         self.strict
             .iter()
             .filter_map(|(position, name)| Some((*position, &**name, self.schemas.get(name)?)))
@@ -87,24 +87,24 @@ impl CallRules {
     }
 
     /// Admits calls of a validator's tools only with valid arguments.
-    pub fn validate_with(&mut self, validator: Option<Validator>) {
+    pub(crate) fn validate_with(&mut self, validator: Option<Validator>) {
         self.validator = validator;
     }
 
     /// Returns the tool's name, if only one is allowed.
-    pub fn only_name(&self) -> Option<&str> {
+    pub(crate) fn only_name(&self) -> Option<&str> {
         let first = self.schemas.keys().next()?;
         (self.schemas.len() == 1).then_some(first)
     }
 
     /// Whether calls are announced before their arguments.
-    pub fn streams_arguments(&self) -> bool {
+    pub(crate) fn streams_arguments(&self) -> bool {
         self.level.streams_arguments()
     }
 
     /// Whether a call of this tool counts before its arguments are known. If they must be valid, only
     /// masks can promise that, and those begin at a tag.
-    pub fn may_announce(&self, name: &str, has_tag: bool) -> bool {
+    pub(crate) fn may_announce(&self, name: &str, has_tag: bool) -> bool {
         let is_checked = self.validator.is_some() && self.strict.iter().any(|(_, it)| it == name);
         self.streams_arguments()
             && self.remaining_calls > 0
@@ -118,12 +118,12 @@ impl CallRules {
     }
 
     /// Allows no further calls.
-    pub const fn forbid_calls(&mut self) {
+    pub(crate) const fn forbid_calls(&mut self) {
         self.remaining_calls = 0;
     }
 
     /// Whether a call's arguments follow its tool's schema, or need not.
-    pub fn accepts_arguments(&self, call: &ToolCall) -> bool {
+    pub(crate) fn accepts_arguments(&self, call: &ToolCall) -> bool {
         let validator = self.validator.as_ref();
         validator.is_none_or(|validator| validator.accepts_call(&call.name, &call.arguments))
     }

@@ -6,7 +6,7 @@
 use serde_json::Value;
 
 /// Gives those spaces to each call in `messages` whose arguments are a text of compact JSON.
-pub fn restore_spaces(messages: &mut [Value]) {
+pub(crate) fn restore_spaces(messages: &mut [Value]) {
     let lists = (messages.iter_mut()).filter_map(|it| it.get_mut("tool_calls")?.as_array_mut());
     for call in lists.flatten() {
         if let Value::String(text) = &mut call["function"]["arguments"]

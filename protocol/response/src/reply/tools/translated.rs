@@ -30,7 +30,7 @@ pub const FORMAT: &str = "format";
 
 /// Returns a tool of a chat request. `schema` is the text of the function's `parameters`, whose
 /// order and numbers reach the prompt and the masks as the client wrote them.
-pub fn chat_tool(function: Value, schema: Option<&str>) -> Value {
+pub(crate) fn chat_tool(function: Value, schema: Option<&str>) -> Value {
     let mut tool = json!({ "type": "function", "function": function });
     if let Some(text) = schema {
         attach_exact_schema(&mut tool, text);
@@ -45,12 +45,12 @@ fn field_name(part: &str) -> String {
 
 /// Notes that a part of the tools is left out. No server knows the field that this adds, so every
 /// server and verifier reports it as ignored.
-pub fn leave_out(fields: &mut Fields, part: &str) {
+pub(crate) fn leave_out(fields: &mut Fields, part: &str) {
     fields.set(&field_name(part), Value::Bool(true));
 }
 
 /// Leaves a tool out if it is built in, and returns whether it is.
-pub fn leave_out_built_in(fields: &mut Fields, tool: &Value) -> bool {
+pub(crate) fn leave_out_built_in(fields: &mut Fields, tool: &Value) -> bool {
     let kind = tool["type"].as_str().unwrap_or_default();
     let part = BUILT_IN.iter().find(|start| kind.starts_with(**start));
     part.inspect(|part| leave_out(fields, part)).is_some()
@@ -63,7 +63,7 @@ pub fn left_out(fields: &Fields) -> Vec<String> {
 }
 
 /// A call in a chat response, or a piece of one in a chunk.
-pub struct CallPiece<'a> {
+pub(crate) struct CallPiece<'a> {
     /// Whether it begins a call, and so has the id and the name.
     pub is_first: bool,
     pub id: &'a str,
@@ -73,7 +73,7 @@ pub struct CallPiece<'a> {
 
 impl<'a> CallPiece<'a> {
     /// Reads an item of `tool_calls`.
-    pub fn of(call: &'a Value) -> Self {
+    pub(crate) fn of(call: &'a Value) -> Self {
         let text = |value: &'a Value| value.as_str().unwrap_or_default();
         let function = &call["function"];
         Self {

@@ -15,9 +15,9 @@ const STEPS_PER_TOKEN: usize = 1 << 18;
 const MAX_STACKS: usize = 1 << 17;
 
 /// An index into the automaton's states.
-pub type StateId = usize;
+pub(crate) type StateId = usize;
 /// The state after bytes that begin no text.
-pub const DEAD: StateId = 0;
+pub(crate) const DEAD: StateId = 0;
 /// Marks a transition that has not been computed.
 const UNKNOWN: u16 = u16::MAX;
 
@@ -41,7 +41,7 @@ struct State {
 }
 
 /// The states of one answer.
-pub struct Automaton {
+pub(crate) struct Automaton {
     grammar: Grammar,
     callers: Vec<Position>,
     caller_ids: BTreeMap<Position, u32>,
@@ -53,7 +53,7 @@ pub struct Automaton {
 }
 
 impl Automaton {
-    pub const fn new(grammar: Grammar) -> Self {
+    pub(crate) const fn new(grammar: Grammar) -> Self {
         Self {
             grammar,
             callers: Vec::new(),
@@ -66,7 +66,7 @@ impl Automaton {
     }
 
     /// Returns the state before the first byte.
-    pub fn start(&mut self) -> Result<StateId, SchemaError> {
+    pub(crate) fn start(&mut self) -> Result<StateId, SchemaError> {
         self.restart(vec![Position {
             node: START,
             caller: None,
@@ -75,7 +75,7 @@ impl Automaton {
 
     /// Grants the steps of another token. If the cache is full, drops all states but `state`, and
     /// returns its new id.
-    pub fn begin_token(&mut self, state: StateId) -> Result<Option<StateId>, SchemaError> {
+    pub(crate) fn begin_token(&mut self, state: StateId) -> Result<Option<StateId>, SchemaError> {
         self.steps_left = MAX_STEPS.min(self.steps_left + STEPS_PER_TOKEN);
         if self.cached_steps < MAX_STEPS {
             return Ok(None);
@@ -94,12 +94,16 @@ impl Automaton {
     }
 
     /// Whether the bytes that led to this state are a whole text.
-    pub fn is_complete(&self, state: StateId) -> bool {
+    pub(crate) fn is_complete(&self, state: StateId) -> bool {
         self.states[state].positions.first() == Some(&END)
     }
 
     /// Returns the state after more bytes.
-    pub fn read(&mut self, mut state: StateId, bytes: &[u8]) -> Result<StateId, SchemaError> {
+    pub(crate) fn read(
+        &mut self,
+        mut state: StateId,
+        bytes: &[u8],
+    ) -> Result<StateId, SchemaError> {
         for &byte in bytes {
             state = match self.states[state].next[usize::from(byte)] {
                 UNKNOWN => self.add_transition(state, byte)?,

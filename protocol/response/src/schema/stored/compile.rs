@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Limit on a grammar's nodes and the schema's visited values together. It keeps compiling within
 /// milliseconds.
-pub const MAX_SIZE: usize = 1 << 18;
+pub(crate) const MAX_SIZE: usize = 1 << 18;
 /// Maximum nesting of schemas for one value. A cycle of references would be endless.
 pub const MAX_DEPTH: usize = 32;
 

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 /// An index into a grammar's nodes.
 pub type NodeId = usize;
 /// The node that ends every rule.
-pub const RETURN: NodeId = 0;
+pub(crate) const RETURN: NodeId = 0;
 /// The rule of the whole text.
 pub const START: NodeId = 1;
 

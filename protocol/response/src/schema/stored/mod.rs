@@ -7,7 +7,8 @@ mod grammar;
 mod matcher;
 mod scalars;
 
-pub use compile::{MAX_DEPTH, MAX_SIZE};
+pub use compile::MAX_DEPTH;
+pub(crate) use compile::MAX_SIZE;
 pub use matcher::Matcher;
 
 use super::calls::{CallFormat, Calls};
@@ -15,7 +16,7 @@ use super::{Constraint, SchemaError, canonical};
 use serde_json::{Value, json};
 
 /// The number of this grammar.
-pub const GRAMMAR: u32 = 1;
+pub(crate) const GRAMMAR: u32 = 1;
 
 /// Returns the constraint that release 0.2.0 puts on the content or on the demanded call of
 /// `current`. The result has not been compiled.

@@ -16,7 +16,7 @@ pub struct Interval {
 }
 
 impl Interval {
-    pub const WIDEST: Self = Self {
+    pub(crate) const WIDEST: Self = Self {
         min: -MAX_MAGNITUDE,
         max: MAX_MAGNITUDE,
     };

@@ -127,13 +127,13 @@ impl CallPrefix<'_> {
         out
     }
 
-    pub fn open_calldata(&self) -> Vec<Felt> {
+    pub(crate) fn open_calldata(&self) -> Vec<Felt> {
         let mut out = vec![self.salt];
         put_list(self.statement, &mut out);
         out
     }
 
-    pub fn close_calldata(&self, closings: &[Felt], session: &Session) -> Vec<Felt> {
+    pub(crate) fn close_calldata(&self, closings: &[Felt], session: &Session) -> Vec<Felt> {
         let mut out = self.encode();
         put_list(closings, &mut out);
         out.push(Felt::from_bytes_be(&session.digest));

@@ -50,7 +50,7 @@ pub struct JointTrace {
 /// # Soundness
 /// Equivalent to [`crate::verifier::opening::verify_combined`], provided that every tree is then
 /// opened at the returned positions and the opened symbols fold consistently.
-pub fn verify_head<S: HashSuite>(
+pub(crate) fn verify_head<S: HashSuite>(
     transcript: &mut Transcript<S>,
     params: &OpeningParams,
     reduced: &[ReducedOracle],

@@ -18,8 +18,10 @@ mod public;
 mod rows;
 mod sums;
 
-pub use joint::{JointTrace, verify_head};
-pub use rows::{RowTrace, reduce_rows};
+pub use joint::JointTrace;
+pub(crate) use joint::verify_head;
+pub use rows::RowTrace;
+pub(crate) use rows::reduce_rows;
 
 use super::program::Program;
 use crate::circuit::PublicInput;

@@ -25,7 +25,7 @@ pub struct RowTrace {
 ///
 /// # Soundness
 /// Equivalent to [`crate::verifier::opening::verify_rows`].
-pub fn reduce_rows<S: HashSuite>(
+pub(crate) fn reduce_rows<S: HashSuite>(
     transcript: &mut Transcript<S>,
     params: &OpeningParams,
     oracles: &[OracleClaim],

@@ -165,7 +165,7 @@ impl<'a> FinalSums<'a> {
     /// denominators of all leaves. A leaf's denominator is
     /// `beta - tag - sum_k alpha^(k+1) entry_k`, where the tag identifies the table and `entry_k`
     /// is entry `k` of the tuple.
-    pub fn add_lookups(
+    pub(crate) fn add_lookups(
         &mut self,
         alpha_beta: (QM31, QM31),
         leaf: &LeafClaim,
@@ -243,7 +243,7 @@ impl<'a> FinalSums<'a> {
     }
 
     /// Adds every linear relation, each at its own point.
-    pub fn add_relations(&mut self) -> Result<(), VerifyError> {
+    pub(crate) fn add_relations(&mut self) -> Result<(), VerifyError> {
         let product = &self.proof.product;
         for relation in &self.context.program.relations {
             let weight = self.next_weight();

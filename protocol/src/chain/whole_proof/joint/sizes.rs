@@ -38,7 +38,7 @@ impl<'a> OpeningSizes<'a> {
     }
 
     /// Returns whether the next step opens an oracle tree, which can be divided.
-    pub fn is_at_oracle_tree(&self, cursor: Cursor) -> bool {
+    pub(crate) fn is_at_oracle_tree(&self, cursor: Cursor) -> bool {
         cursor.step < self.layout.trees.len()
     }
 

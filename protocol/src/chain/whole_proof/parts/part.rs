@@ -240,7 +240,7 @@ impl Part {
     }
 
     /// Returns the size of the directions and the program.
-    pub fn code_felts(&self) -> usize {
+    pub(crate) fn code_felts(&self) -> usize {
         WORDS.felts(self.directions.len()) + self.program_felts
     }
 

@@ -378,7 +378,7 @@ impl Program {
     ///
     /// # Errors
     /// [`ReadError::Program`] unless each id in `0..columns` occurs exactly once.
-    pub fn column_logs(&self) -> Result<Vec<usize>, ReadError> {
+    pub(crate) fn column_logs(&self) -> Result<Vec<usize>, ReadError> {
         let mut logs = vec![None; self.columns()];
         for group in &self.stack {
             for &id in &group.columns {

@@ -130,7 +130,7 @@ impl Projected {
 
     /// Ties this block's tail in each new slot to the three rows before the cut, and for values to the
     /// `clock`'s fraction in the last of them.
-    pub fn write_tails(
+    pub(crate) fn write_tails(
         &mut self,
         builder: &mut Builder,
         layout: &Layout<'_>,

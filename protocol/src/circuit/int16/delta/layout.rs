@@ -134,17 +134,17 @@ impl<'a> Layout<'a> {
     }
 
     /// Returns the number of variables of a column over (row, head).
-    pub const fn head_vars(&self) -> usize {
+    pub(crate) const fn head_vars(&self) -> usize {
         self.row_log + self.rule.set_log()
     }
 
     /// Returns the number of variables of a column over (row, head, key).
-    pub const fn pair_vars(&self) -> usize {
+    pub(crate) const fn pair_vars(&self) -> usize {
         self.head_vars() + self.chunk_log
     }
 
     /// Returns the number of variables of a column over (row, head, channel).
-    pub const fn channel_vars(&self) -> usize {
+    pub(crate) const fn channel_vars(&self) -> usize {
         self.head_vars() + self.rule.dim_log()
     }
 
@@ -154,12 +154,12 @@ impl<'a> Layout<'a> {
     }
 
     /// Returns the number of variables of a block's states.
-    pub const fn state_vars(&self) -> usize {
+    pub(crate) const fn state_vars(&self) -> usize {
         self.outer_vars() + 2 * self.rule.dim_log()
     }
 
     /// Returns the first `count` coordinates of rho above the head: a key or a channel.
-    pub fn above_head(&self, count: usize) -> Vec<Coord> {
+    pub(crate) fn above_head(&self, count: usize) -> Vec<Coord> {
         rho(self.head_vars(), count)
     }
 
@@ -182,7 +182,7 @@ impl<'a> Layout<'a> {
     }
 
     /// Claims a column at one `place` of a chunk, and sums over its `inner` variables above the head.
-    pub fn at_place(
+    pub(crate) fn at_place(
         &self,
         builder: &mut Builder,
         column: u32,
@@ -208,7 +208,7 @@ impl<'a> Layout<'a> {
     }
 
     /// Claims the row's value channel of a state, and sums over the key channels.
-    pub fn state_column(&self, builder: &mut Builder, column: u32) -> Factor {
+    pub(crate) fn state_column(&self, builder: &mut Builder, column: u32) -> Factor {
         let dim_log = self.rule.dim_log();
         let entry = join(&[kappa(0, dim_log), self.above_head(dim_log)]);
         let (lower, upper) = entry.split_at(self.chunk_log);

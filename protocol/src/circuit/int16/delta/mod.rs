@@ -15,9 +15,8 @@ mod tables;
 pub use gadgets::{FAR, LIMB_BITS, OUTPUT_BITS, SETTLE_SHIFT, STATE_BITS, UPDATE_BITS};
 pub use gates::{GAIN_SHIFT, MAX_GATE_ACCUMULATOR};
 pub use rows::{AlignedChunk, AlignedRows};
-pub use slots::{
-    SLOT_SUFFIX, SlotPlan, SlotSource, TAIL_ROWS_LOG, end_slot, prompt_slot, slot_block_logs,
-};
+pub(crate) use slots::SLOT_SUFFIX;
+pub use slots::{SlotPlan, SlotSource, TAIL_ROWS_LOG, end_slot, prompt_slot, slot_block_logs};
 pub use tables::{
     DECAY_END, DECAY_LOG, GATE_FRACTIONS, GateTables, MAX_RATE, SILU_EXTRA_BITS, SILU_FRACTIONS,
     SiluTable, decays, rates, row,

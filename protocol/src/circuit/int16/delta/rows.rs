@@ -86,7 +86,7 @@ impl AlignedRows {
 
     /// Returns the chunk of an aligned row.
     #[must_use]
-    pub fn chunk_of(&self, row: usize) -> &AlignedChunk {
+    pub(crate) fn chunk_of(&self, row: usize) -> &AlignedChunk {
         &self.chunks[row >> self.chunk_log()]
     }
 
@@ -118,7 +118,7 @@ impl AlignedRows {
 
     /// Returns whether the aligned rows are the token rows.
     #[must_use]
-    pub fn is_in_place(&self) -> bool {
+    pub(crate) fn is_in_place(&self) -> bool {
         let starts = |chunk: &AlignedChunk| self.place(chunk.sequence.start) == 0;
         self.chunks.iter().all(starts)
     }

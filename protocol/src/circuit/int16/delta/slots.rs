@@ -12,7 +12,7 @@ use super::gadgets::{STATE_BITS, limb_columns};
 
 /// The end of the name of a slot's column. A slice has those of each of [`SlotPlan::sources`] in
 /// turn, in the order of [`slot_block_logs`].
-pub const SLOT_SUFFIX: &str = ".slot";
+pub(crate) const SLOT_SUFFIX: &str = ".slot";
 /// log2 of the rows of a *tail*, which has the clock and the convolution's last three inputs.
 pub const TAIL_ROWS_LOG: usize = 2;
 /// Number of a prompt's last tokens that its slot does not cover. Chat templates rewrite them when

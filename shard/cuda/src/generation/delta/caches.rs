@@ -238,7 +238,7 @@ impl RecurrentCaches {
     }
 
     /// Moves a sequence's records to the host. A pass uploads those that it reads.
-    pub fn swap_out(&mut self, id: CacheId) -> Result<(), DeviceError> {
+    pub(crate) fn swap_out(&mut self, id: CacheId) -> Result<(), DeviceError> {
         if let Some(cache) = self.caches.get(&id) {
             let swapped =
                 cache.map(|records, contents| self.read(records, contents).map(Records::OnHost))?;
@@ -248,7 +248,7 @@ impl RecurrentCaches {
     }
 
     /// Gives a stage with whole layers its part of these sliced records, in host memory.
-    pub fn copy_to_stage(&self, stage: &mut Self) -> Result<(), DeviceError> {
+    pub(crate) fn copy_to_stage(&self, stage: &mut Self) -> Result<(), DeviceError> {
         if !stage.has_layers() {
             return Ok(());
         }

@@ -36,7 +36,7 @@ impl DeltaSize {
         self.groups * self.ratio
     }
 
-    pub const fn value_width(self) -> usize {
+    pub(crate) const fn value_width(self) -> usize {
         self.value_heads() * self.dim
     }
 

@@ -45,7 +45,7 @@ impl Barrier {
 
     /// Waits for all threads, and returns whether their values are equal. Returns `None` if the
     /// barrier is closed first.
-    pub fn meet(&self, value: u64) -> Option<bool> {
+    pub(crate) fn meet(&self, value: u64) -> Option<bool> {
         let mut state = lock(&self.state);
         let meeting = state.meetings;
         if state.is_open {

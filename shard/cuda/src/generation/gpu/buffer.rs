@@ -87,7 +87,7 @@ impl Buffer {
 
     /// Copies uploaded bytes to the prover's memory on any GPU, in the order of the prover's work.
     /// The buffer is not used after the call.
-    pub fn copy_to<D: Device>(
+    pub(crate) fn copy_to<D: Device>(
         &self,
         range: Range<usize>,
         to: Location<'_, D>,

@@ -9,9 +9,9 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 /// The environment variable with which NCCL selects its interface.
-pub const INTERFACE_VARIABLE: &str = "NCCL_SOCKET_IFNAME";
+pub(crate) const INTERFACE_VARIABLE: &str = "NCCL_SOCKET_IFNAME";
 /// The value of [`INTERFACE_VARIABLE`] that selects loopback. The `=` asks for this exact name.
-pub const LOOPBACK_INTERFACE: &str = "=lo";
+pub(crate) const LOOPBACK_INTERFACE: &str = "=lo";
 /// The settings by which a user chooses the interface. The second gives an address on it.
 const USER_SETTINGS: [&str; 2] = [INTERFACE_VARIABLE, "NCCL_COMM_ID"];
 /// The setting for NVSwitch's multicast. Many rented machines cannot bind multicast memory, and NCCL
@@ -24,7 +24,7 @@ const SYSTEM_FILE: &str = "/etc/nccl.conf";
 /// settings files. If not, a program should set [`INTERFACE_VARIABLE`] to [`LOOPBACK_INTERFACE`]
 /// before it starts any thread.
 #[must_use]
-pub fn is_interface_chosen() -> bool {
+pub(crate) fn is_interface_chosen() -> bool {
     is_chosen(&USER_SETTINGS)
 }
 

@@ -14,7 +14,6 @@ mod library;
 mod sums;
 
 pub use bootstrap::missing_settings;
-pub use bootstrap::{INTERFACE_VARIABLE, LOOPBACK_INTERFACE, is_interface_chosen};
 pub use communicators::Communicators;
 pub use library::{version, version_for_sums};
 pub(super) use sums::Sums;

@@ -75,7 +75,7 @@ pub fn download(
 ///
 /// # Errors
 /// Returns [`FetchError::Checksum`] on a mismatch, and removes the partial file.
-pub fn verify_and_move(
+pub(crate) fn verify_and_move(
     name: &str,
     published: &FileMetadata,
     partial_path: &Path,
@@ -210,7 +210,7 @@ fn open_truncated(partial_path: &Path, bytes: u64) -> Result<File, RequestFailur
 }
 
 /// Parses `bytes FIRST-LAST/LENGTH` and returns the first byte and, if stated, the total length.
-pub fn parse_content_range(text: &str) -> Option<(u64, Option<u64>)> {
+pub(crate) fn parse_content_range(text: &str) -> Option<(u64, Option<u64>)> {
     let (bytes, total) = text.strip_prefix("bytes ")?.split_once('/')?;
     let first = bytes.split_once('-')?.0.parse().ok()?;
     Some((first, total.parse().ok()))

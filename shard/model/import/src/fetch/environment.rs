@@ -15,7 +15,7 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 /// Hub settings from the environment.
 #[derive(Debug, PartialEq, Eq)]
-pub struct HubEnvironment {
+pub(crate) struct HubEnvironment {
     /// URL of the hub.
     pub endpoint: String,
     /// The access token, and the variable or file it came from.
@@ -33,7 +33,7 @@ type VariableLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 impl HubEnvironment {
     /// Reads the settings from `variables` and from the token file that they point to.
-    pub fn read(variables: VariableLookup<'_>) -> Self {
+    pub(crate) fn read(variables: VariableLookup<'_>) -> Self {
         let non_empty = |name: &str| variables(name).filter(|value| !value.is_empty());
         let path =
             |name: &str| non_empty(name).map(|text| PathBuf::from(expand_path(&text, variables)));

@@ -17,7 +17,7 @@ const SET_TOKEN_HINT: &str = "set HF_TOKEN to an access token for a higher rate 
 
 /// The reason a request failed.
 #[derive(Debug)]
-pub enum RequestFailure {
+pub(crate) enum RequestFailure {
     /// A retry may succeed.
     Transient(TransientFailure),
     /// A retry cannot succeed.
@@ -26,7 +26,7 @@ pub enum RequestFailure {
 
 /// A failure that may go away on a retry.
 #[derive(Debug)]
-pub struct TransientFailure {
+pub(crate) struct TransientFailure {
     /// Description of the failure.
     pub reason: String,
     /// Whether the server responded, as opposed to a failed connection.
@@ -37,7 +37,7 @@ pub struct TransientFailure {
 
 impl RequestFailure {
     /// Creates a transient failure for a broken connection.
-    pub fn connection(reason: impl ToString) -> Self {
+    pub(crate) fn connection(reason: impl ToString) -> Self {
         Self::Transient(TransientFailure {
             reason: reason.to_string(),
             server_responded: false,
@@ -47,7 +47,7 @@ impl RequestFailure {
 }
 
 /// Details of a request that are needed to explain its failure.
-pub struct RequestContext<'a> {
+pub(crate) struct RequestContext<'a> {
     pub endpoint: &'a str,
     pub model: &'a str,
     pub revision: &'a str,
@@ -57,7 +57,7 @@ pub struct RequestContext<'a> {
 
 impl RequestContext<'_> {
     /// Classifies an error response from the hub itself, as opposed to its storage server.
-    pub fn classify(&self, response: &Response<Body>) -> RequestFailure {
+    pub(crate) fn classify(&self, response: &Response<Body>) -> RequestFailure {
         let status = response.status();
         let header = |name: &str| {
             response
@@ -114,7 +114,7 @@ impl RequestContext<'_> {
 /// Returns a transient failure if the response's status is worth retrying (408, 429 or 5xx).
 /// `token_hint` says how to get a higher rate limit, if the hub itself got a request without an
 /// access token.
-pub fn transient_failure(
+pub(crate) fn transient_failure(
     response: &Response<Body>,
     token_hint: Option<&str>,
 ) -> Option<TransientFailure> {

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 /// Name of the index file that lists the shards of a sharded checkpoint.
 pub const INDEX: &str = "model.safetensors.index.json";
 /// Maximum size of an index file. The indexes of the largest models have 2,000 lines.
-pub const MAX_INDEX_BYTES: u64 = 64 << 20;
+pub(crate) const MAX_INDEX_BYTES: u64 = 64 << 20;
 /// Name of the file, in the model's folder, that records what was fetched.
 pub const DIGESTS_FILE: &str = "obelysk-digests.json";
 /// Maximum size of that record, which has one entry per file.
@@ -22,7 +22,7 @@ const MAX_RECORD_BYTES: u64 = 16 << 20;
 /// Name of the weights file of an unsharded checkpoint.
 pub const SINGLE_WEIGHTS_FILE: &str = "model.safetensors";
 /// Files to fetch in addition to the weights.
-pub const METADATA_FILES: [&str; 15] = [
+pub(crate) const METADATA_FILES: [&str; 15] = [
     CONFIG,
     "generation_config.json",
     "tokenizer.json",
@@ -102,7 +102,7 @@ impl Record {
 
 /// Contents of the index files that determine which other files are needed.
 #[derive(Default)]
-pub struct IndexFiles {
+pub(crate) struct IndexFiles {
     /// Contents of [`INDEX`], if the model has one.
     pub index: Option<Vec<u8>>,
     /// Contents of `modules.json`, which lists an encoder's sentence-transformers modules, if the
@@ -112,14 +112,14 @@ pub struct IndexFiles {
 
 impl IndexFiles {
     /// Returns the names of the index files that occur in `names`.
-    pub fn file_names(names: &[String]) -> impl Iterator<Item = &'static str> {
+    pub(crate) fn file_names(names: &[String]) -> impl Iterator<Item = &'static str> {
         [INDEX, MODULES_FILE]
             .into_iter()
             .filter(|file| names.iter().any(|name| name == file))
     }
 
     /// Reads from `folder` the index files that occur in `names`.
-    pub fn read(names: &[String], folder: &Path) -> Result<Self, FetchError> {
+    pub(crate) fn read(names: &[String], folder: &Path) -> Result<Self, FetchError> {
         let read = |name: &str| {
             let is_listed = names.iter().any(|n| n == name);
             is_listed
@@ -141,7 +141,7 @@ impl IndexFiles {
 ///
 /// # Errors
 /// Fails if shards, the weights or the config are missing.
-pub fn select_files(
+pub(crate) fn select_files(
     model: &str,
     names: &[String],
     index_files: &IndexFiles,
@@ -202,7 +202,7 @@ pub fn select_files(
 }
 
 /// Returns the shard file names listed in a safetensors index.
-pub fn shard_names(model: &str, bytes: &[u8]) -> Result<BTreeSet<String>, FetchError> {
+pub(crate) fn shard_names(model: &str, bytes: &[u8]) -> Result<BTreeSet<String>, FetchError> {
     let invalid_index = |reason: String| FetchError::Index {
         model: model.to_owned(),
         reason,
@@ -231,7 +231,7 @@ fn is_plain_file_name(name: &str) -> bool {
 
 /// Lists the files of a folder that can be part of a model: the top-level files, and `config.json`
 /// in direct subfolders.
-pub fn list_model_files(folder: &Path) -> Result<Vec<String>, FetchError> {
+pub(crate) fn list_model_files(folder: &Path) -> Result<Vec<String>, FetchError> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(folder)
         .map_err(io_error_at(folder))?
@@ -252,7 +252,7 @@ pub fn list_model_files(folder: &Path) -> Result<Vec<String>, FetchError> {
 }
 
 /// Reads at most the first `max_bytes` bytes of a file.
-pub fn read_prefix(path: &Path, max_bytes: u64) -> Result<Vec<u8>, FetchError> {
+pub(crate) fn read_prefix(path: &Path, max_bytes: u64) -> Result<Vec<u8>, FetchError> {
     let mut bytes = Vec::new();
     let file = std::fs::File::open(path).map_err(io_error_at(path))?;
     file.take(max_bytes)
@@ -262,7 +262,7 @@ pub fn read_prefix(path: &Path, max_bytes: u64) -> Result<Vec<u8>, FetchError> {
 }
 
 /// Returns the path of `name` inside `folder`, and creates its parent folders.
-pub fn prepare_path(folder: &Path, name: &str) -> Result<PathBuf, FetchError> {
+pub(crate) fn prepare_path(folder: &Path, name: &str) -> Result<PathBuf, FetchError> {
     let path = folder.join(name);
     if let Some(folder) = path.parent() {
         std::fs::create_dir_all(folder).map_err(io_error_at(folder))?;

@@ -106,7 +106,7 @@ pub fn is_weights(name: &str) -> bool {
 
 /// Checks that the metadata files in `folder` describe a model or an adapter that can be imported.
 /// The weights need not be present.
-pub fn check_importable(model: &str, folder: &Path) -> Result<(), FetchError> {
+pub(crate) fn check_importable(model: &str, folder: &Path) -> Result<(), FetchError> {
     let unusable = |source| FetchError::Unusable {
         model: model.to_owned(),
         source: Box::new(source),

@@ -57,18 +57,18 @@ impl Staging {
     }
 
     /// Returns the subfolder for complete files.
-    pub fn model_dir(&self) -> &Path {
+    pub(crate) fn model_dir(&self) -> &Path {
         &self.model_dir
     }
 
     /// Returns the subfolder for partial downloads.
-    pub fn partial_dir(&self) -> &Path {
+    pub(crate) fn partial_dir(&self) -> &Path {
         &self.partial_dir
     }
 
     /// Keeps the staged files if they came from `origin`, and otherwise discards them. Without an
     /// origin they are always discarded.
-    pub fn prepare_for(&self, origin: Option<&str>) -> Result<(), FetchError> {
+    pub(crate) fn prepare_for(&self, origin: Option<&str>) -> Result<(), FetchError> {
         let path = self.root.join(ORIGIN_FILE);
         let recorded = std::fs::read_to_string(&path).ok();
         if recorded.is_some() && recorded.as_deref() == origin {

@@ -56,7 +56,7 @@ impl DenseBlockTensors {
         })
     }
 
-    pub fn into_tensors(self) -> [TensorRef; 8] {
+    pub(crate) fn into_tensors(self) -> [TensorRef; 8] {
         [
             self.gate,
             self.up,

@@ -148,7 +148,7 @@ impl FeedForwardTensors {
     }
 
     /// Returns all tensors. One that holds several matrices may be repeated.
-    pub fn into_tensors(self) -> Vec<TensorRef> {
+    pub(crate) fn into_tensors(self) -> Vec<TensorRef> {
         let matrices = [self.gate, self.up, self.down].into_iter().flatten();
         let mut tensors = Vec::from_iter(self.router);
         tensors.extend(self.choice_bias);

@@ -36,7 +36,7 @@ impl Metadata {
     }
 
     /// Returns the first unread key that begins with `prefix`.
-    pub fn first_unread(&self, prefix: &str) -> Option<&str> {
+    pub(crate) fn first_unread(&self, prefix: &str) -> Option<&str> {
         let mut keys = self.values.keys().map(String::as_str);
         keys.find(|key| key.starts_with(prefix))
     }

@@ -86,7 +86,7 @@ impl Node {
     }
 
     /// Returns an integer attribute or its default, or `None` if it has another type.
-    pub fn integer_or(&self, name: &str, default: i64) -> Option<i64> {
+    pub(crate) fn integer_or(&self, name: &str, default: i64) -> Option<i64> {
         match self.attribute(name) {
             None => Some(default),
             Some(Attribute::Integer(value)) => Some(*value),

@@ -48,7 +48,10 @@ impl Reader {
     }
 
     /// Reads the first field of `message`, and removes it from that range.
-    pub fn next_field(&mut self, message: &mut Range<u64>) -> Result<Option<Field>, Malformed> {
+    pub(crate) fn next_field(
+        &mut self,
+        message: &mut Range<u64>,
+    ) -> Result<Option<Field>, Malformed> {
         if message.is_empty() {
             return Ok(None);
         }

@@ -34,7 +34,7 @@ pub(super) enum Number {
 
 impl Number {
     /// Returns the format of a tensor of scales.
-    pub fn of_scales(dtype: Dtype) -> Option<Self> {
+    pub(crate) fn of_scales(dtype: Dtype) -> Option<Self> {
         Some(match dtype {
             Dtype::F32 => Self::F32,
             Dtype::F16 => Self::F16,

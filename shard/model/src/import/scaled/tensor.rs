@@ -42,7 +42,7 @@ impl Grid {
     }
 
     /// Returns other numbers for the same blocks, or `None` if they are too few or too many.
-    pub fn with_array(&self, array: Array) -> Option<Self> {
+    pub(crate) fn with_array(&self, array: Array) -> Option<Self> {
         Some(Self {
             array: array.trimmed(self.array.shape)?,
             block: self.block,

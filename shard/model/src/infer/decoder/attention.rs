@@ -46,7 +46,7 @@ impl<'d> HeadLayout<'d> {
     }
 
     /// Returns the head that contains the channel at proof-order `index`.
-    pub fn head_of(&self, index: usize) -> usize {
+    pub(crate) fn head_of(&self, index: usize) -> usize {
         let kv_low_bits = self.descriptor.kv_low_log();
         let kv_heads = self.descriptor.kv_heads as usize;
         let index_in_part = index % (self.heads << self.part_log);

@@ -46,7 +46,11 @@ pub fn visible(rows: &[TokenRow], window: u32, i: usize, j: usize) -> bool {
 /// Returns the rows that row `i` attends to: the rows of its sequence up to and including `i`,
 /// limited to the last `window`. A padding row attends only to itself.
 #[must_use]
-pub fn visible_rows(rows: &[TokenRow], window: u32, i: usize) -> std::ops::RangeInclusive<usize> {
+pub(crate) fn visible_rows(
+    rows: &[TokenRow],
+    window: u32,
+    i: usize,
+) -> std::ops::RangeInclusive<usize> {
     let start = rows.get(i).map_or(i, |row| row.start as usize);
     let oldest = if window == 0 {
         0

@@ -41,7 +41,7 @@ impl<'d> HeadLayout<'d> {
     }
 
     /// Returns the number of a head's channels, padded to the even number that panels need.
-    pub fn padded_width(&self) -> usize {
+    pub(crate) fn padded_width(&self) -> usize {
         (self.descriptor.head_dim as usize).next_multiple_of(2)
     }
 
@@ -56,7 +56,7 @@ impl<'d> HeadLayout<'d> {
     }
 
     /// Extracts some rows of `head`, indexed by `[row][padded channel]`.
-    pub fn token_rows(&self, values: &[i16], head: usize, rows: Range<usize>) -> Vec<i16> {
+    pub(crate) fn token_rows(&self, values: &[i16], head: usize, rows: Range<usize>) -> Vec<i16> {
         let width = self.padded_width();
         let mut out = vec![0; width * rows.len()];
         let channels = self.channel_rows(values, head, rows.clone());
@@ -69,7 +69,7 @@ impl<'d> HeadLayout<'d> {
     }
 
     /// Extracts some rows of `head` as panels with one vector for each row.
-    pub fn token_panels(&self, values: &[i16], head: usize, rows: Range<usize>) -> Panels {
+    pub(crate) fn token_panels(&self, values: &[i16], head: usize, rows: Range<usize>) -> Panels {
         let count = rows.len();
         let mut channels = self.channel_rows(values, head, rows);
         channels.resize(self.padded_width() * count, 0);

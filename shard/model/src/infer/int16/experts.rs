@@ -115,7 +115,7 @@ impl Mixture {
     }
 
     /// Returns all activations, each with its row.
-    pub fn row_activations(&self) -> impl Iterator<Item = (usize, i32)> {
+    pub(crate) fn row_activations(&self) -> impl Iterator<Item = (usize, i32)> {
         self.batches
             .iter()
             .flat_map(|batch| batch.values.act.iter().zip(batch.routes.iter().cycle()))
@@ -123,7 +123,7 @@ impl Mixture {
     }
 
     /// Regroups the values by slot.
-    pub fn into_trace(self) -> ExpertsTrace {
+    pub(crate) fn into_trace(self) -> ExpertsTrace {
         let slot_trace = |slot: usize| SlotTrace {
             expert: self.gather(slot, |values| &values.expert),
             weight: self.gather(slot, |values| &values.weight),

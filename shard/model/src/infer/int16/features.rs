@@ -49,7 +49,7 @@ impl ScoreScale {
     }
 
     /// Replaces each score with its logit.
-    pub fn convert_to_logits(&self, scores: &mut [i32]) {
+    pub(crate) fn convert_to_logits(&self, scores: &mut [i32]) {
         if let Some(cap) = &self.cap {
             scores
                 .iter_mut()

@@ -79,7 +79,7 @@ pub fn head(
 ///
 /// # Errors
 /// Same as [`head`].
-pub fn head_cached(
+pub(crate) fn head_cached(
     descriptor: &Int16Model,
     weights: &SegmentWeights,
     x: &[i32],

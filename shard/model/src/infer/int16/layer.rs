@@ -87,7 +87,7 @@ pub fn layer_pass(
 ///
 /// # Errors
 /// Same as [`layer`].
-pub fn layer_pass_cached(
+pub(crate) fn layer_pass_cached(
     descriptor: &Int16Model,
     pass: &Pass,
     weights: &SegmentWeights,

@@ -45,10 +45,10 @@ pub use feature_trace::{
 };
 pub use features::LogitCap;
 pub(crate) use forward::head_accumulators;
-pub use forward::{embed, head, head_cached, normalised_stream};
+pub use forward::{embed, head, normalised_stream};
 pub use forward::{embed_text, head_of_text};
 pub use layer::layer_of_link;
-pub use layer::{layer, layer_pass, layer_pass_cached, layer_with_features, layer_without_scores};
+pub use layer::{layer, layer_pass, layer_with_features, layer_without_scores};
 pub use pages::{LayerState, StateTrace};
 pub use scores::AttentionScores;
 pub use state::{input_norm, pad_to_blocks, row_range, state_after};

@@ -127,7 +127,11 @@ impl<'a> Chunk<'a> {
     /// Requests the token that follows each of the last `count` rows, to verify a draft. The noise
     /// depends on the position, so each token is the one that decoding row by row would give.
     #[must_use]
-    pub const fn with_next_tokens(self, count: usize, noise_source: Option<NoiseSource>) -> Self {
+    pub(crate) const fn with_next_tokens(
+        self,
+        count: usize,
+        noise_source: Option<NoiseSource>,
+    ) -> Self {
         Self {
             token_rows: count,
             decider: Decider::Largest(noise_source),

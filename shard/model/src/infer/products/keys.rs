@@ -96,21 +96,21 @@ impl KeyMaker {
         &self.seed
     }
 
-    pub fn owner_id(&self) -> u64 {
+    pub(crate) fn owner_id(&self) -> u64 {
         finish(&hasher(&self.seed, Domain::Owner)) as u64
     }
 
-    pub fn text_key(&self, digest: &[u8; 32]) -> Key {
+    pub(crate) fn text_key(&self, digest: &[u8; 32]) -> Key {
         finish(hasher(&self.seed, Domain::Text).update(digest))
     }
 
-    pub fn matrix_key(&self, id: MatrixId) -> Key {
+    pub(crate) fn matrix_key(&self, id: MatrixId) -> Key {
         let fields = [id.segment, id.slot, id.first_input, id.inputs].map(usize::to_le_bytes);
         finish(hasher(&self.seed, Domain::Matrix).update(fields.as_flattened()))
     }
 
     /// Returns `None` for a column of zeros, whose product needs no cache.
-    pub fn column_key(&self, column: &[i16]) -> Option<Key> {
+    pub(crate) fn column_key(&self, column: &[i16]) -> Option<Key> {
         if column.iter().all(|&input| input == 0) {
             return None;
         }

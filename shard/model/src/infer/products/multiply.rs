@@ -1,7 +1,6 @@
 //! Multiplies by the matrices of one segment, through the cache if there is one.
 
 use super::super::kernel::{accumulate_inputs, transpose};
-use super::super::multiplier;
 use super::super::source::Source;
 use super::columns::{BLOCK_COLUMNS, join, split};
 use super::keys::{Key, MatrixId, text_digest};
@@ -173,7 +172,7 @@ impl<'a> CacheAccess<'a> {
 
 impl GenerationProducts<'_> {
     /// Computes [`multiply_all`] for at least one matrix. All must have the same number of inputs.
-    pub fn multiply_all(&self, matrices: &[&PackedMatrix], columns: &[i16]) -> Vec<i32> {
+    pub(crate) fn multiply_all(&self, matrices: &[&PackedMatrix], columns: &[i16]) -> Vec<i32> {
         let multiply = || multiply_all(matrices.iter().copied(), columns);
         let Some(cached) = &self.cached else {
             return multiply();
@@ -202,7 +201,7 @@ impl GenerationProducts<'_> {
     }
 
     /// Computes [`PackedMatrix::map_products`].
-    pub fn map_products<T: Send>(
+    pub(crate) fn map_products<T: Send>(
         &self,
         matrix: &PackedMatrix,
         outputs: usize,
@@ -269,11 +268,9 @@ impl<'a> ProofProducts<'a> {
         Self { cached }
     }
 
-    /// Computes [`accumulate`](super::super::kernel::accumulate). A GPU that holds the matrix is
-    /// faster than the cache.
+    /// Computes [`accumulate`](super::super::kernel::accumulate). It reads the cache first.
     pub fn accumulate(&self, matrix: &Matrix, x: &[i16], count: usize) -> Vec<i32> {
-        multiplier::product(matrix, x, count)
-            .unwrap_or_else(|| self.product_from(matrix, 0, x, count))
+        self.product_from(matrix, 0, x, count)
     }
 }
 

@@ -84,7 +84,7 @@ impl RemoteCache {
         let _ = request();
     }
 
-    pub fn release_text(&self, text: Key, segments: &Range<usize>) {
+    pub(crate) fn release_text(&self, text: Key, segments: &Range<usize>) {
         let out = &mut lock(&self.connection).requests;
         let range = [segments.start, segments.end].map(|segment| segment.min(MAX_NUMBER));
         let _ = write_header(out, RELEASE, Some(text), range).and_then(|()| out.flush());

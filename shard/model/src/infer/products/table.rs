@@ -63,7 +63,7 @@ impl Record {
         }
     }
 
-    pub fn is_of(&self, owner: Owner, segments: &Range<usize>) -> bool {
+    pub(crate) fn is_of(&self, owner: Owner, segments: &Range<usize>) -> bool {
         self.owner.id == owner.id && segments.contains(&self.last_use.segment)
     }
 
@@ -188,7 +188,7 @@ impl Table {
         Some(record)
     }
 
-    pub fn rank_of(&self, key: Key) -> Option<Rank> {
+    pub(crate) fn rank_of(&self, key: Key) -> Option<Rank> {
         self.ranks.get(&key).copied()
     }
 
@@ -218,7 +218,7 @@ impl Table {
     }
 
     /// Removes and returns up to `limit` records of these segments that a text was the last to use.
-    pub fn extract_text(
+    pub(crate) fn extract_text(
         &mut self,
         text: Key,
         segments: &Range<usize>,
@@ -246,7 +246,7 @@ impl Table {
     }
 
     /// Removes and returns the records whose retention has ended.
-    pub fn extract_expired(&mut self, now: Instant) -> Vec<Record> {
+    pub(crate) fn extract_expired(&mut self, now: Instant) -> Vec<Record> {
         let mut ranks = Vec::new();
         for records in [&self.in_memory, &self.on_disk] {
             for (is_needed, retention) in [(false, PROVED_RETENTION), (true, RETENTION)] {

@@ -94,7 +94,7 @@ impl LayerStats {
     }
 
     /// Returns the per-channel ranges of a stage, permuted by `order`.
-    pub fn permuted_ranges(&self, stage: Stage, order: &[usize]) -> Ranges {
+    pub(crate) fn permuted_ranges(&self, stage: Stage, order: &[usize]) -> Ranges {
         let ranges = self.ranges(stage);
         let permute = |v: &[f32]| {
             order

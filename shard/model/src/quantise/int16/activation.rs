@@ -31,7 +31,7 @@ impl ActivationCurve {
     }
 
     /// Evaluates any function at input steps of `unit`.
-    pub fn of_function(function: impl Fn(f64) -> f64, unit: f64) -> Self {
+    pub(crate) fn of_function(function: impl Fn(f64) -> f64, unit: f64) -> Self {
         let values: Vec<f64> = (-HALF_TABLE..HALF_TABLE)
             .map(|y| function(f64::from(y) * unit))
             .collect();
@@ -50,12 +50,12 @@ impl ActivationCurve {
     }
 
     /// Returns the largest magnitude of the activation within `distance` table entries of zero.
-    pub fn max_within(&self, distance: f64) -> f64 {
+    pub(crate) fn max_within(&self, distance: f64) -> f64 {
         self.max_magnitudes[(distance.ceil() as usize).min(HALF_TABLE as usize)]
     }
 
     /// Returns the finest unit of a gated block's table, if its input has `input_unit`.
-    pub fn finest_gated_unit(&self, input_unit: f64) -> f64 {
+    pub(crate) fn finest_gated_unit(&self, input_unit: f64) -> f64 {
         (self.max_within(f64::INFINITY) / MAX_GATED_ENTRY)
             .max(input_unit / MAX_REFINEMENT)
             .min(input_unit)

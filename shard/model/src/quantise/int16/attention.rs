@@ -93,7 +93,7 @@ pub(super) fn proof_order(descriptor: &Int16Model, heads: u32, part_log: usize) 
 impl LayerContext<'_> {
     /// Quantises queries and keys at the finest scales for which scores provably stay within their
     /// range.
-    pub fn quantise_query_key(&self) -> Result<QueryKey, QuantiseError> {
+    pub(crate) fn quantise_query_key(&self) -> Result<QueryKey, QuantiseError> {
         let descriptor = self.descriptor;
         let float_layer = self.float_layer;
 
@@ -159,7 +159,7 @@ impl LayerContext<'_> {
     }
 
     /// Returns the attention sinks in proof order. The list is empty if the model has none.
-    pub fn quantise_sinks(&self) -> Result<Vec<i32>, QuantiseError> {
+    pub(crate) fn quantise_sinks(&self) -> Result<Vec<i32>, QuantiseError> {
         let sinks = self.float_layer.sinks(self.config);
         let kv_heads = self.config.kv_heads;
         let group = self.config.heads / kv_heads;
@@ -300,13 +300,13 @@ impl LayerContext<'_> {
     }
 
     /// Returns the residual stream formats for which the output projection can be quantised.
-    pub fn attention_formats(&self) -> StreamFormatSet {
+    pub(crate) fn attention_formats(&self) -> StreamFormatSet {
         let (_, branch, encodings) = self.prepare_value_output();
         branch.stats().supported_formats(&encodings)
     }
 
     /// Quantises the value and output projections.
-    pub fn quantise_value_output(
+    pub(crate) fn quantise_value_output(
         &self,
         stream: StreamFormat,
     ) -> Result<ValueOutput, QuantiseError> {

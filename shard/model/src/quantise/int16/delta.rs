@@ -137,7 +137,10 @@ fn choose_gain(ranges: HeadRanges, value_scale: f64) -> u32 {
 
 impl LayerContext<'_> {
     /// Quantises the projections, the convolution and the constants of each head.
-    pub fn quantise_delta(&self, delta: &FloatDelta) -> Result<QuantisedDelta, QuantiseError> {
+    pub(crate) fn quantise_delta(
+        &self,
+        delta: &FloatDelta,
+    ) -> Result<QuantisedDelta, QuantiseError> {
         let mut rule = placeholder_rule(delta.heads);
         let order = projected_order(delta.heads);
         let qkv = self.reader(&delta.qkv, &order);

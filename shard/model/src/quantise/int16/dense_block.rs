@@ -104,7 +104,7 @@ fn sum_shift(block: &FloatDenseBlock, sum: StreamFormat) -> Option<u8> {
 impl LayerContext<'_> {
     /// Returns the formats that the sum of a dense block and the experts can have, if the layer has
     /// such a block.
-    pub fn block_sum_formats(&self) -> Option<StreamFormatSet> {
+    pub(crate) fn block_sum_formats(&self) -> Option<StreamFormatSet> {
         let block = self.float_layer.dense_block.as_deref()?;
         Some(StreamFormatSet::from_predicate(|sum| {
             sum_shift(block, sum).is_some()
@@ -113,7 +113,7 @@ impl LayerContext<'_> {
 
     /// Quantises the feed-forward block and any dense block beside it. `output` is the format of
     /// their result.
-    pub fn quantise_blocks(
+    pub(crate) fn quantise_blocks(
         &self,
         output: StreamFormat,
     ) -> Result<(FeedForward, Option<QuantisedDenseBlock>), QuantiseError> {

@@ -55,7 +55,7 @@ impl ExpertInputs {
     }
 
     /// Returns the error feedback of each expert.
-    pub fn into_feedback(self, damping: f64) -> Vec<BlockFeedback> {
+    pub(crate) fn into_feedback(self, damping: f64) -> Vec<BlockFeedback> {
         self.0
             .into_par_iter()
             .map(|samples| samples.into_feedback(damping))
@@ -90,7 +90,7 @@ pub(super) struct Router {
 impl LayerContext<'_> {
     /// Quantises the router at the finest scale that fits, if the layer has experts. The result
     /// does not depend on calibration, so all slices of a layer route alike.
-    pub fn quantise_router(&self) -> Result<Option<Router>, QuantiseError> {
+    pub(crate) fn quantise_router(&self) -> Result<Option<Router>, QuantiseError> {
         let Some(config) = self.config.experts() else {
             return Ok(None);
         };

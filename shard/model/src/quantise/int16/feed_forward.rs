@@ -223,7 +223,7 @@ impl LayerContext<'_> {
     }
 
     /// Returns the residual stream formats for which the down projection can be quantised.
-    pub fn feed_forward_formats(&self) -> StreamFormatSet {
+    pub(crate) fn feed_forward_formats(&self) -> StreamFormatSet {
         let [full, clamped] = self
             .prepare_feed_forward(1.0)
             .candidates
@@ -233,7 +233,7 @@ impl LayerContext<'_> {
 
     /// Quantises the block for the given residual stream format, with the better of the two
     /// candidates.
-    pub fn quantise_feed_forward(
+    pub(crate) fn quantise_feed_forward(
         &self,
         stream: StreamFormat,
     ) -> Result<FeedForward, QuantiseError> {

@@ -48,7 +48,7 @@ impl<'a> FoldedMatrix<'a> {
     }
 
     /// Permutes the columns, so that input `i` is checkpoint column `columns[i]`.
-    pub fn with_columns(self, columns: Vec<usize>) -> Self {
+    pub(crate) fn with_columns(self, columns: Vec<usize>) -> Self {
         Self { columns, ..self }
     }
 
@@ -160,7 +160,7 @@ pub(super) fn zero_matrix(name: &str, inputs: usize, outputs: usize) -> Matrix {
 impl FoldedMatrix<'_> {
     /// Rounds a matrix that reads a norm with error feedback. No row moves further than rounding to
     /// nearest can move it, which is what [`finest_scale`] allows for.
-    pub fn round_reader(
+    pub(crate) fn round_reader(
         &self,
         name: &str,
         scale: f64,
@@ -178,7 +178,7 @@ impl FoldedMatrix<'_> {
 
     /// Like [`Self::round`], but with error feedback. Rows that `accept` rejects are rounded to
     /// nearest instead.
-    pub fn round_with_feedback(
+    pub(crate) fn round_with_feedback(
         &self,
         name: &str,
         scale: f64,

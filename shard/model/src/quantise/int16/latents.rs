@@ -35,7 +35,7 @@ pub(super) fn fit_shared_key(spec: LatentSpec, layer: &mut FloatLayer) {
 
 impl LayerContext<'_> {
     /// Quantises the projection to the latents, if the layer has them.
-    pub fn quantise_latents(&self) -> Option<(Latents, Matrix)> {
+    pub(crate) fn quantise_latents(&self) -> Option<(Latents, Matrix)> {
         let mut spec = self.config.extras.latents?.shape();
         let width = self.config.width;
         let layer = self.float_layer;
@@ -62,7 +62,7 @@ impl LayerContext<'_> {
     }
 
     /// Returns the query, key or value projection with the norm that it reads folded in.
-    pub fn head_projection<'a>(
+    pub(crate) fn head_projection<'a>(
         &self,
         weight: &'a [f32],
         bias: Option<&[f32]>,

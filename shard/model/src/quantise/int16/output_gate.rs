@@ -189,13 +189,13 @@ impl LayerContext<'_> {
     }
 
     /// Returns the residual stream formats for which the gated `o` can be quantised.
-    pub fn gated_output_formats(&self) -> StreamFormatSet {
+    pub(crate) fn gated_output_formats(&self) -> StreamFormatSet {
         let gate = self.prepare_output_gate();
         gate.branch.stats().supported_formats(&gate.encodings)
     }
 
     /// Quantises a slice with an output gate.
-    pub fn quantise_gated_slice(
+    pub(crate) fn quantise_gated_slice(
         &self,
         scales: StreamScales,
     ) -> Result<(Int16Layer, SegmentWeights), QuantiseError> {

@@ -108,7 +108,7 @@ impl LayerContext<'_> {
 
 impl FloatPostNorm<'_> {
     /// Returns the residual stream formats for which [`Self::quantise`] succeeds.
-    pub fn supported_formats(&self) -> StreamFormatSet {
+    pub(crate) fn supported_formats(&self) -> StreamFormatSet {
         StreamFormatSet::from_predicate(|stream| {
             self.input_format(stream).is_some() && gain_shift(self.gains, stream).is_some()
         })

@@ -17,7 +17,7 @@ pub(super) const NORM_INPUT_UNIT: f64 = 128.0;
 
 impl LayerContext<'_> {
     /// Quantises the query and key `projections`, and the `gains` of their norms.
-    pub fn quantise_normed_query_key(
+    pub(crate) fn quantise_normed_query_key(
         &self,
         projections: [NormedProjection<'_>; 2],
         gains: [&[f32]; 2],

@@ -35,14 +35,14 @@ impl Rotation {
     }
 
     /// Rotates each row of a `rows x width` matrix.
-    pub fn rotate_rows(&self, matrix: &mut [f32]) {
+    pub(crate) fn rotate_rows(&self, matrix: &mut [f32]) {
         matrix
             .par_chunks_exact_mut(self.factors.len())
             .for_each(|row| self.rotate(row));
     }
 
     /// Rotates each column of a `width x columns` matrix.
-    pub fn rotate_columns(&self, matrix: &mut [f32]) {
+    pub(crate) fn rotate_columns(&self, matrix: &mut [f32]) {
         /// Number of columns that are transposed at once: a few cache lines of each row.
         const STRIP: usize = 64;
         let width = self.factors.len();

@@ -46,7 +46,7 @@ pub(crate) struct StreamFormatSet(pub u128);
 
 impl StreamFormatSet {
     /// Returns the set of formats for which `predicate` is true.
-    pub fn from_predicate(predicate: impl Fn(StreamFormat) -> bool) -> Self {
+    pub(crate) fn from_predicate(predicate: impl Fn(StreamFormat) -> bool) -> Self {
         Self(
             StreamFormat::all()
                 .enumerate()
@@ -93,7 +93,7 @@ impl StreamFormat {
 
     /// Like [`Self::candidates`], for values of `bits` bits that only a norm reads. It cancels their
     /// unit, so they may be as coarse as they must be.
-    pub fn before_a_norm(bits: StreamBits, max_value: f64) -> impl Iterator<Item = Self> {
+    pub(crate) fn before_a_norm(bits: StreamBits, max_value: f64) -> impl Iterator<Item = Self> {
         let limit = (bits.modulus() / 2) as f64;
         (-FRACTIONS.end()..=*FRACTIONS.end())
             .rev()
@@ -328,7 +328,7 @@ impl Branch<'_> {
 impl BranchStats {
     /// Combines the statistics of experts, of which a token uses `active`. The experts' weights sum
     /// to at most 1, so the worst expert bounds an output, but low limbs and roundings add up.
-    pub fn of_mixture(experts: &[Self], active: usize) -> Self {
+    pub(crate) fn of_mixture(experts: &[Self], active: usize) -> Self {
         let row = |n: usize| {
             let worst = |count: usize, statistic: fn(&RowStats) -> f64| {
                 let mut values: Vec<f64> = experts
@@ -361,7 +361,7 @@ impl BranchStats {
     }
 
     /// Returns the residual stream formats for which [`Self::choose`] succeeds.
-    pub fn supported_formats(&self, encodings: &[InputEncoding]) -> StreamFormatSet {
+    pub(crate) fn supported_formats(&self, encodings: &[InputEncoding]) -> StreamFormatSet {
         StreamFormatSet::from_predicate(|stream| {
             candidate_params(stream, encodings)
                 .any(|params| self.passes_check(stream, encodings[params.encoding_index], &params))

@@ -179,7 +179,7 @@ macro_rules! with_bit_width {
 macro_rules! kernels {
     ($(#[$features:meta])? rows: $rows:literal, panels: $panels:literal) => {
         $(#[$features])?
-        pub fn add_products(panels: &Panels, rows: &[Pair], out: &mut Products<'_>) {
+        pub(crate) fn add_products(panels: &Panels, rows: &[Pair], out: &mut Products<'_>) {
             let panel_count = panels.vectors.div_ceil(LANES);
             for line in (0..panels.lines_per_panel).step_by(LINES_PER_PASS) {
                 let mut tile = Tile { row: 0, panel: 0, line };
@@ -333,7 +333,7 @@ macro_rules! kernels {
         }
 
         $(#[$features])?
-        pub fn packed_products<const C: usize>(
+        pub(crate) fn packed_products<const C: usize>(
             panel: PackedPanel<'_>,
             rows: &[Pair],
         ) -> [[i32; LANES]; C] {

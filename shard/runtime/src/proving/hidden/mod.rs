@@ -50,7 +50,7 @@ use std::path::{Path, PathBuf};
 
 /// The proof counter's file. It holds the file's own identity (inode and creation time), followed
 /// by the number of proofs.
-pub const PROOFS_FILE: &str = "proofs.count";
+pub(crate) const PROOFS_FILE: &str = "proofs.count";
 /// A marker file, created once a proof that links this registration to a newer one has been
 /// started.
 pub(crate) const LINKED_FILE: &str = "linked";
@@ -268,19 +268,17 @@ fn permitted_keys(
 }
 
 /// The secrets with which a node proves one segment of a permitted job.
-pub struct SegmentPermit {
+pub(crate) struct SegmentPermit {
     /// The key of the segment's weights.
     pub secret: SegmentSecret,
     /// The segment's keys for this proof only.
     pub keys: SegmentKeys,
-    /// The permit's id.
-    pub ticket: Digest,
 }
 
 impl SegmentPermit {
     /// Derives the secrets from the segment's share (the job with only that segment's keys) or, if
     /// the permit has no grants, from the whole job and the model's secret.
-    pub fn new(
+    pub(crate) fn new(
         folder: &Path,
         registered: &Registered,
         job: &JobSpec,
@@ -292,20 +290,17 @@ impl SegmentPermit {
             return Ok(Self {
                 keys: share.open(registered, &secret)?,
                 secret,
-                ticket: share.ticket,
             });
         }
-        let ticket = job.permit.as_ref().ok_or(HiddenError::Forbidden)?.ticket();
+        if job.permit.is_none() {
+            return Err(HiddenError::Forbidden);
+        }
         let path = Some(folder.join(SECRET_FILE))
             .filter(|path| path.exists())
             .ok_or(HiddenError::Ungranted)?;
         let keys = permitted_keys(&read_key(&path)?, registered, job)?
             .for_segment(segment, segment_count(&registered.descriptor));
-        Ok(Self {
-            secret,
-            keys,
-            ticket,
-        })
+        Ok(Self { secret, keys })
     }
 }
 

@@ -64,7 +64,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Makes bytes available as an input.
-    pub fn add_input(&mut self, bytes: Vec<u8>) -> Input {
+    pub(crate) fn add_input(&mut self, bytes: Vec<u8>) -> Input {
         let blob = BlobRef::of(&bytes).into();
         self.local_inputs.insert(blob, bytes);
         Input::Blob(blob)

@@ -14,11 +14,11 @@ use serde_json::Value;
 use std::path::{Path, PathBuf};
 
 /// The file for the result of one checkpoint with one set of options.
-pub struct CachedResult(PathBuf);
+pub(crate) struct CachedResult(PathBuf);
 
 impl CachedResult {
     /// `small_files` is the folder into which `source` was pinned.
-    pub fn new(
+    pub(crate) fn new(
         home: &HomeFolder,
         source: &PinnedCheckpoint,
         small_files: &Path,
@@ -60,13 +60,13 @@ impl CachedResult {
     }
 
     /// Returns the earlier result if it is for this model.
-    pub fn read(&self, model: &[u8; 32]) -> Option<Value> {
+    pub(crate) fn read(&self, model: &[u8; 32]) -> Option<Value> {
         let result: Value = serde_json::from_slice(&std::fs::read(&self.0).ok()?).ok()?;
         (result["model_id"] == hex::encode(model)).then_some(result)
     }
 
     /// Stores the result. The model is published by then, so a failure is only logged.
-    pub fn write(&self, result: &Value) {
+    pub(crate) fn write(&self, result: &Value) {
         let written = self
             .0
             .parent()

@@ -1,45 +1,22 @@
-//! The aggregator's steps for proofs without layer groups, whose segments are opened on several machines.
+//! The aggregator's steps for proofs with separate trees, whose segments are opened one by one.
 
-use super::{AggregateError, AggregatorQueries, AggregatorRounds, check_count};
+use super::{AggregateError, AggregatorQueries};
 use crate::kernels::CommitKernels;
 use crate::prover::aggregate::checks::verify_weighted_symbols;
-use crate::prover::opening::open_layers;
-use obelysk_protocol::field::{M31, QM31, RoundPoly};
-use obelysk_protocol::transcript::{HashSuite, Transcript};
+use obelysk_protocol::field::M31;
+#[cfg(test)]
+use obelysk_protocol::field::QM31;
+use obelysk_protocol::transcript::HashSuite;
+#[cfg(test)]
 use obelysk_protocol::verifier::code::CodeDomain;
-use obelysk_protocol::verifier::opening::{
-    CombinedProof, OpeningParams, ReducedOracle, TreeOpening,
-};
-
-impl<S: HashSuite> AggregatorRounds<S> {
-    /// Like [`Self::new`], but resumes after the rounds in `polys`, with each segment's running
-    /// claim in `claims`. Pass the values that [`Self::polys`] and [`Self::claims`] returned.
-    ///
-    /// # Errors
-    /// As [`Self::new`], or [`AggregateError::Lengths`] unless there is one claim per segment.
-    pub fn from_rounds(
-        transcript: Transcript<S>,
-        params: OpeningParams,
-        segments: Vec<Vec<ReducedOracle>>,
-        polys: &[RoundPoly<2>],
-        claims: Vec<QM31>,
-    ) -> Result<Self, AggregateError> {
-        let mut joint = Self::new(transcript, params, segments)?;
-        check_count(claims.len(), joint.claims.len(), "claims")?;
-        for poly in polys {
-            joint.absorb_round(*poly);
-        }
-        joint.claims = claims;
-        Ok(joint)
-    }
-}
+use obelysk_protocol::verifier::opening::TreeOpening;
 
 impl<B: CommitKernels> AggregatorQueries<B> {
     /// Checks and records a segment's Merkle openings.
     ///
     /// # Errors
     /// [`AggregateError::Answer`] for an invalid Merkle opening, or [`AggregateError::Lengths`].
-    pub fn answer<S: HashSuite>(
+    pub(crate) fn answer<S: HashSuite>(
         &mut self,
         segment: usize,
         trees: Vec<TreeOpening<M31>>,
@@ -70,7 +47,8 @@ impl<B: CommitKernels> AggregatorQueries<B> {
     /// Finds the segments at fault after an [`AggregateError::Word`]: returns, in order, those
     /// whose share of the combined row does not match the data in their trees. `shares` must return
     /// the share that a segment sent.
-    pub fn faulty_segments(
+    #[cfg(test)]
+    pub(crate) fn faulty_segments(
         &self,
         position: usize,
         mut shares: impl FnMut(usize) -> Vec<QM31>,
@@ -85,14 +63,5 @@ impl<B: CommitKernels> AggregatorQueries<B> {
         (0..self.segments())
             .filter(|&segment| !is_consistent(segment, &shares(segment)))
             .collect()
-    }
-
-    /// Returns the proof without the segments' Merkle openings, for callers that collect and check
-    /// those separately.
-    pub fn without_trees(&self, backend: &B) -> CombinedProof {
-        CombinedProof {
-            layers: open_layers(backend, &self.params, &self.folds.words, &self.positions),
-            ..self.proof_without_openings()
-        }
     }
 }

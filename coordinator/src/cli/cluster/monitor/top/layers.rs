@@ -4,7 +4,7 @@
 //! last segment is the head, and each segment between them is one layer.
 
 use crate::cli::cluster::monitor::observe::{short_id, strip_control_chars};
-use obelysk_node::service::placement::Share;
+use obelysk_net::service::placement::Share;
 use serde_json::{Value, json};
 use std::ops::Range;
 

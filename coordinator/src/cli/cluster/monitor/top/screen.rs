@@ -9,7 +9,7 @@ use crate::cli::cluster::monitor::observe::{
 };
 use crate::cli::cluster::monitor::status::format_counts;
 use crate::cli::common::output::format_size;
-use obelysk_node::WorkKind;
+use obelysk_net::engine::WorkKind;
 use obelysk_protocol::wire::{ItemEntry, ItemPhase, JobEntry, JobState, NodeState, WorkerEntry};
 use ratatui::backend::TestBackend;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -489,7 +489,7 @@ mod tests {
         let mut state = sample_state(5);
         assert!(render_text(&state).contains(", 5 segments"));
         let snapshot = state.latest.as_mut().expect("a snapshot");
-        let id = obelysk_node::identity::Id(snapshot.jobs[0].0.job);
+        let id = obelysk_net::identity::Id(snapshot.jobs[0].0.job);
         let overview = snapshot.health.overview.as_mut().expect("an overview");
         overview.jobs_with_groups.push(id);
         let text = render_text(&state);

@@ -4,8 +4,8 @@ use super::Check;
 use super::network::release_numbers;
 use crate::cli::cluster::monitor::observe::{format_duration, strip_control_chars};
 use crate::cli::common::output::format_size;
-use obelysk_node::identity::PassedCheck;
-use obelysk_node::service::link::{self, Measurement, PushedModel};
+use obelysk_net::identity::PassedCheck;
+use obelysk_net::service::link::{self, Measurement, PushedModel};
 
 /// The first release whose coordinators have the link service.
 const FIRST_RELEASE: [u64; 3] = [0, 2, 2];
@@ -71,7 +71,7 @@ fn describe(measurement: Measurement) -> Vec<Check> {
 mod tests {
     use super::super::Outcome;
     use super::*;
-    use obelysk_node::service::link::Downloads;
+    use obelysk_net::service::link::Downloads;
 
     #[test]
     fn a_large_model_on_a_slow_link_is_a_warning_with_its_time() {

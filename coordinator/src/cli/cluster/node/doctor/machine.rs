@@ -3,10 +3,11 @@
 use super::Check;
 use crate::cli::common::home::{Home, name_of};
 use crate::cli::common::output::format_size;
-use obelysk_node::identity::ignores_modes;
+use obelysk_net::identity::ignores_modes;
 use obelysk_node::resources::node_memory_needed;
-use obelysk_node::{ModelFolder, machine};
 use obelysk_protocol::circuit::BuildError;
+use obelysk_runtime::machine;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use std::path::Path;
 
 /// Minimum free disk space. With less, only the weights of a toy model fit.

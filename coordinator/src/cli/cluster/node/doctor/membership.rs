@@ -3,7 +3,7 @@
 
 use super::Check;
 use obelysk_files::FileLock;
-use obelysk_node::identity::{
+use obelysk_net::identity::{
     Credential, MAX_CREDENTIAL_BYTES, NodeKeyId, Token, read_private_text, unix_now,
 };
 use std::fs::File;

@@ -3,12 +3,12 @@
 
 use super::{Check, Outcome};
 use obelysk_coordinator::identity::MAX_SKEW_S;
-use obelysk_node::CoordinatorAddress;
-use obelysk_node::error::{NodeError, TransportError};
-use obelysk_node::identity::{
+use obelysk_net::CoordinatorAddress;
+use obelysk_net::error::{NodeError, TransportError};
+use obelysk_net::identity::{
     ClusterId, Credential, Id, MIN_MTU, PassedCheck, Survey, Token, survey_using, unix_now,
 };
-use obelysk_node::transport::{Fingerprint, Transport};
+use obelysk_net::transport::{Fingerprint, Transport};
 use std::cmp::Ordering;
 use std::collections::VecDeque;
 

@@ -4,7 +4,7 @@
 use super::workload::Workload;
 use crate::cli::tools::bench::coordinator_cost::CoordinatorCost;
 use obelysk_coordinator::core::Work;
-use obelysk_node::engine::WorkKind;
+use obelysk_net::engine::WorkKind;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 

@@ -7,7 +7,7 @@ use obelysk_coordinator::core::Work;
 use obelysk_cuda::estimate::TimeRange;
 use obelysk_cuda::estimate::layer_times::Steps;
 use obelysk_model::validate::internal::OperationCounts;
-use obelysk_node::engine::WorkKind;
+use obelysk_net::engine::WorkKind;
 use obelysk_runtime::proving::estimate::StepSeconds;
 
 /// Times that were measured on one CPU may be this many times as long on another.

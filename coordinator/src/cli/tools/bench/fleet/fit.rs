@@ -6,8 +6,8 @@ use super::plan::{Plan, place};
 use crate::cli::common::output::format_size;
 use obelysk_cuda::budget::ProvingWeights;
 use obelysk_cuda::estimate::GpuSpec;
-use obelysk_node::machine::DiskBudget;
 use obelysk_node::resources::{UNLIMITED, model_cache_limit, model_disk_bytes};
+use obelysk_runtime::machine::DiskBudget;
 use serde::Serialize;
 
 /// A GPU's node keeps this many cores busy: one drives the GPU and spins while it waits, one builds

@@ -11,9 +11,9 @@ use obelysk_model::import::{DecoderSpec, ModelConfig, read_config};
 use obelysk_model::preset::{self, Preset};
 use obelysk_model::random_model::RandomModel;
 use obelysk_model::validate::preset_config;
-use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::register::needs::{self, RegistrationNeeds};
 use std::path::Path;
 

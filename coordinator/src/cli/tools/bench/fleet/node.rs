@@ -6,7 +6,7 @@ use obelysk_coordinator::core::{JobId, Work};
 use obelysk_cuda::budget::{GpuPlan, ProvingWeights, waiting_witness_limit};
 use obelysk_cuda::estimate::{gather_time, upload_time};
 use obelysk_model::validate::internal::{WITNESS_MEMORY_SHARE, WITNESS_REPEATS};
-use obelysk_node::engine::WorkKind;
+use obelysk_net::engine::WorkKind;
 use obelysk_protocol::wire::BlobRef;
 use std::collections::{BTreeMap, BTreeSet};
 

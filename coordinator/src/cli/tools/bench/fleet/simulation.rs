@@ -14,7 +14,7 @@ use crate::cli::tools::bench::coordinator_cost::CoordinatorCost;
 use obelysk_coordinator::core::{
     Effect, Input, JobFailure, JobId, Needs, NodeId, Policy, State, Work,
 };
-use obelysk_node::engine::{Verdict, WorkKind};
+use obelysk_net::engine::{Verdict, WorkKind};
 use obelysk_protocol::wire::{BlobRef, PERMILLE};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};

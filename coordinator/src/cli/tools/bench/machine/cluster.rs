@@ -8,8 +8,8 @@ use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::tools::bench::process::{self, Process};
 use anyhow::anyhow;
-use obelysk_node::ModelFolder;
-use obelysk_node::service::devices::DeviceReport;
+use obelysk_net::service::devices::DeviceReport;
+use obelysk_runtime::models::model_folder::ModelFolder;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 

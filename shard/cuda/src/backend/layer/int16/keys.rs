@@ -55,7 +55,7 @@ impl Keys {
     }
 
     /// Returns the keys of the pages and token blocks that a block of queries meets.
-    pub fn met_by(&self, block: usize) -> Option<Range<usize>> {
+    pub(crate) fn met_by(&self, block: usize) -> Option<Range<usize>> {
         let log = self.blocks.log;
         let ranges = self.visible.chunks(1 << log).nth(block)?;
         let first = ranges.iter().map(|range| range[0]).min()? as usize;
@@ -70,7 +70,7 @@ impl Keys {
     }
 
     /// Returns the number that each of those pages and blocks has in the names of columns.
-    pub fn block_numbers(&self, keys: &Range<usize>) -> impl Iterator<Item = usize> + use<> {
+    pub(crate) fn block_numbers(&self, keys: &Range<usize>) -> impl Iterator<Item = usize> + use<> {
         let pages = self.pages.clone().skip(keys.start / PAGE_TOKENS);
         let own = |key: usize| key.saturating_sub(self.page_keys()) >> self.blocks.log;
         let count = self.blocks.count;

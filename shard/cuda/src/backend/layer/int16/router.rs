@@ -54,7 +54,7 @@ impl<D: Device> Routes<D> {
 
     /// Returns the first input that every [`ROUTED_COLUMNS`] columns read in a matrix whose experts
     /// have `inputs` inputs each.
-    pub fn first_inputs(&self, inputs: usize) -> Vec<u32> {
+    pub(crate) fn first_inputs(&self, inputs: usize) -> Vec<u32> {
         let first_input =
             |&route: &u32| self.experts[route as usize] * Experts::stride(inputs) as u32;
         self.grouped

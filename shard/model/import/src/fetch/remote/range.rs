@@ -103,7 +103,7 @@ impl RemoteFile<'_> {
     }
 
     /// Downloads a whole file of at most `limit` bytes.
-    pub fn read_small(&self, limit: u64) -> Result<Vec<u8>, RemoteError> {
+    pub(crate) fn read_small(&self, limit: u64) -> Result<Vec<u8>, RemoteError> {
         self.retry(|| {
             self.get(None, Redirects::All)?
                 .0
@@ -172,7 +172,7 @@ impl RemoteFile<'_> {
     }
 
     /// Builds the error for a file that differs from its pinned version.
-    pub fn changed_error(&self, evidence: String) -> RemoteError {
+    pub(crate) fn changed_error(&self, evidence: String) -> RemoteError {
         RemoteError::Changed {
             file: self.name.to_owned(),
             evidence,

@@ -106,18 +106,18 @@ impl Vocabulary {
         self.ids.get(text).copied()
     }
 
-    pub fn into_ids(self) -> BTreeMap<String, usize> {
+    pub(crate) fn into_ids(self) -> BTreeMap<String, usize> {
         self.ids
     }
 
     /// Returns the ids of the control and user-defined tokens.
-    pub fn added_ids(&self) -> impl Iterator<Item = usize> {
+    pub(crate) fn added_ids(&self) -> impl Iterator<Item = usize> {
         let is_added = |kind| matches!(kind, TokenKind::Control | TokenKind::UserDefined);
         (0..self.size()).filter(move |&id| is_added(self.kind(id)))
     }
 
     /// Takes the id of the token with this role, such as `bos`.
-    pub fn special_id(
+    pub(crate) fn special_id(
         &self,
         metadata: &mut Metadata,
         role: &str,
@@ -132,7 +132,10 @@ impl Vocabulary {
     }
 
     /// Takes the merges of a byte-level vocabulary.
-    pub fn stored_merges(&self, metadata: &mut Metadata) -> Result<Vec<[String; 2]>, ImportError> {
+    pub(crate) fn stored_merges(
+        &self,
+        metadata: &mut Metadata,
+    ) -> Result<Vec<[String; 2]>, ImportError> {
         let lines = metadata.strings("tokenizer.ggml.merges")?;
         let lines = lines.ok_or_else(|| metadata.missing("tokenizer.ggml.merges"))?;
         if lines.len() > MAX_MERGES {
@@ -155,7 +158,7 @@ impl Vocabulary {
 
     /// Derives the merges of a SentencePiece vocabulary, which always joins the two neighbours that
     /// give the token with the highest score.
-    pub fn merges_from_scores(
+    pub(crate) fn merges_from_scores(
         &self,
         metadata: &mut Metadata,
     ) -> Result<Vec<[String; 2]>, ImportError> {

@@ -16,7 +16,7 @@ const UP_UNITS_PER_OCTAVE: u8 = 8;
 impl LayerContext<'_> {
     /// Returns the finest format of `bits` bits in which the block can give outputs up to
     /// `max_output`. Only a norm may read it, because it can be coarser than any stream.
-    pub fn finest_output_format(
+    pub(crate) fn finest_output_format(
         &self,
         bits: StreamBits,
         max_output: f64,
