@@ -48,7 +48,7 @@ pub fn prove_chain<S: HashSuite, B: Backend>(
 ) -> Result<ProvedChain, JobError> {
     let model = devices.first().ok_or(JobError::Place)?.model;
     let registration = &model.registered;
-    check_model(&registration)?;
+    check_model(registration)?;
     let inherited = links.first().map_or(0, |rows| rows.start);
     let parent = parent.filter(|_| inherited > 0);
     if parent.is_some_and(|parent| *parent.checkpoint().model_id() != model.id) {
@@ -83,12 +83,12 @@ pub fn prove_chain<S: HashSuite, B: Backend>(
         let parent = state.as_ref().or(parent);
         let is_hybrid = registration.descriptor.is_hybrid();
         let prompt_slot = is_hybrid.then(|| delta::prompt_slot(prefix.answer_start()));
-        let link = LinkRun::after(&registration, prefix, parent);
+        let link = LinkRun::after(registration, prefix, parent);
         let (bytes, own_phases) = prove_link(devices, &input, &link, progress)?;
         proof.extend(bytes);
         phases.extend(&own_phases);
         let groups = 0..registration.groups().count();
-        let groups = groups.map(|group| link.own_state(&registration, group));
+        let groups = groups.map(|group| link.own_state(registration, group));
         let ids = &answer.ids()[..rows.end];
         state = Some(TextState::new(model.id, ids, prompt_slot, groups.collect()));
     }

@@ -51,8 +51,8 @@ fn trees(model: &JointModel, layer: usize, rows: Range<usize>) -> Vec<(usize, us
     let statement = statement(model, rows);
     let model = &model.registered;
     let span = layer + 1..layer + 2;
-    let circuit = statement.span_circuit(&model, span.clone()).unwrap();
-    let scores = indexed_scores(&model, &statement, &span, &circuit).unwrap();
+    let circuit = statement.span_circuit(model, span.clone()).unwrap();
+    let scores = indexed_scores(model, &statement, &span, &circuit).unwrap();
     let trees = scores.into_iter().flat_map(|scores| scores.trees);
     trees.map(|it| (it.point.len(), it.blocks.len())).collect()
 }

@@ -55,7 +55,7 @@ fn check_gates(model: &JointModel, input: &PublicInput) {
     let reader = &mut Reader::new(&bytes);
     let header = Header::read(reader).unwrap();
     let registration = &model.registered;
-    let verifier = RecordedVerifier::new(&registration, input, header.mode).unwrap();
+    let verifier = RecordedVerifier::new(registration, input, header.mode).unwrap();
     let record = |header: &Header, groups| {
         let parts = [Part::Groups(verifier.group_count(), groups)];
         let step = verifier.record(Tape::default(), header, &Seed([0; 32]), 0, &parts);

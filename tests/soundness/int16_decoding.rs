@@ -346,7 +346,7 @@ fn a_growing_list_must_decide_its_token() {
 /// Returns the reason why the verifier refuses a statement before it reads any proof.
 fn refusal(pieces: &Pieces, answer: Answer) -> String {
     let model = &pieces.registered;
-    let outcome = LazyStatement::new::<Blake2s>(&model, statement(&[answer]), pieces.header.mode);
+    let outcome = LazyStatement::new::<Blake2s>(model, statement(&[answer]), pieces.header.mode);
     outcome.map(drop).unwrap_err().to_string()
 }
 
@@ -423,7 +423,7 @@ fn statements_that_the_circuit_would_not_protect_are_refused() {
         assert!(error.contains(reason), "{reason}: {error}");
     }
     let without_groups = &CASE.toy.registered;
-    let outcome = LazyStatement::new::<Blake2s>(&without_groups, statement(&[honest]), 1);
+    let outcome = LazyStatement::new::<Blake2s>(without_groups, statement(&[honest]), 1);
     assert_eq!(outcome.err(), Some(ListsError::NoGroups.into()));
 }
 

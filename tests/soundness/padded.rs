@@ -110,7 +110,7 @@ impl Proved {
         let reader = &mut Reader::new(&self.bytes);
         let header = Header::read(reader).unwrap();
         let model = &self.registered;
-        let verifier = RecordedVerifier::new(&model, &header.input(), header.mode).unwrap();
+        let verifier = RecordedVerifier::new(model, &header.input(), header.mode).unwrap();
         let header = if has_proof {
             header
         } else {

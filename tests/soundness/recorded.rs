@@ -30,7 +30,7 @@ fn record_whole(registered: &Registered, bytes: &[u8]) -> Result<Step, GateError
     let reader = &mut Reader::new(bytes);
     let header = Header::read(reader).map_err(|e| VerifyError::Malformed(e.to_string()))?;
     let model = registered;
-    let verifier = RecordedVerifier::new(&model, &header.input(), header.mode)?;
+    let verifier = RecordedVerifier::new(model, &header.input(), header.mode)?;
     let part = Part::Groups(verifier.group_count(), Some(reader.rest()));
     verifier.record(Tape::default(), &header, &Seed([0; 32]), 0, &[part])
 }
@@ -188,7 +188,7 @@ fn record_step(
     parts: &[Part],
 ) -> Option<Recording> {
     let model = &HONEST.registered;
-    let verifier = RecordedVerifier::new(&model, &header.input(), header.mode).unwrap();
+    let verifier = RecordedVerifier::new(model, &header.input(), header.mode).unwrap();
     let step = verifier.record(tape, header, seed, first, parts);
     step.ok().map(|step| step.recording)
 }

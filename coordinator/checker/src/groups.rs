@@ -245,7 +245,7 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
     }
 
     fn layout(&self) -> ProofLayout {
-        self.job.spec.layout(&self.registration())
+        self.job.spec.layout(self.registration())
     }
 
     fn group(&self, index: u32) -> Option<Group> {
@@ -365,7 +365,7 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
                 keys.masked_boundary::<S>(&self.job.model, statement, seed, segment, &state)
             }
             None => {
-                let point = boundary_point::<S>(seed, statement, &self.registration(), segment);
+                let point = boundary_point::<S>(seed, statement, self.registration(), segment);
                 let Job { model, spec } = &self.job;
                 let tokens = statement.input.tokens();
                 match spec.link {
@@ -408,7 +408,7 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
                 .copied()
                 .unwrap_or_default();
             let verified = group.verify_piece::<S>(
-                &self.registration(),
+                self.registration(),
                 &open_job.statement,
                 &open_job.seed,
                 root,

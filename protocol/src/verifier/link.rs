@@ -104,11 +104,7 @@ impl<'a> Link<'a> {
             }
             segments.extend(rows.map(|rows| (segment, rows)));
         }
-        Ok(Self {
-            old: old.into(),
-            new: new.into(),
-            segments,
-        })
+        Ok(Self { old, new, segments })
     }
 
     /// Returns the initial transcript, which has absorbed both registrations and the root of the

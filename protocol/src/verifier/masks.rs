@@ -181,7 +181,7 @@ mod tests {
         let mode = registered.default_mode() as u8;
         let statement = LazyStatement::for_registered_suite(&registered, input, mode).unwrap();
         let [tables, references] = [MaskStorage::Circuit, MaskStorage::Statement]
-            .map(|storage| statement.build_segment(&model, head, storage).unwrap());
+            .map(|storage| statement.build_segment(model, head, storage).unwrap());
         assert!(references.estimated_bytes() < tables.estimated_bytes());
         let masks =
             StatementMasks::for_circuit(&references, &registered.descriptor, statement.text())

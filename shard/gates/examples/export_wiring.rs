@@ -48,7 +48,7 @@ fn export_wrap(proof: &str, file: &Path) -> Result<()> {
 fn export_tree(registration: &str, proof: &str, folder: &Path) -> Result<()> {
     let registered = Registered::read(&read(registration)?)?;
     let model = &registered;
-    let (tree, groups) = Tree::of_proof(&model, &read(proof)?)?;
+    let (tree, groups) = Tree::of_proof(model, &read(proof)?)?;
     // The tree passes on only the errors of gates, so the others wait here.
     let failure = RefCell::new(None);
     let progress = |step: &_| eprintln!("{step}");

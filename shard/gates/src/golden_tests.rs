@@ -38,7 +38,7 @@ fn assert_has_columns_of<S: HashSuite>(recording: &Recording, key: &Key, proof: 
 fn compressing_proves_the_groups_and_gives_the_last_step_its_stored_columns() {
     let registered = Registered::read(&golden("classifier-1/registered.obr")).unwrap();
     let model = &registered;
-    let (tree, groups) = Tree::of_proof(&model, &golden("classifier-1/proof.obk")).unwrap();
+    let (tree, groups) = Tree::of_proof(model, &golden("classifier-1/proof.obk")).unwrap();
     let stored = golden("compressed-1/classifier.obk");
     // The file ends with its gate proof, and its root follows three words.
     let key = Key::new(Shape::STANDARD, stored[12..44].try_into().unwrap());

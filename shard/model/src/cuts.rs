@@ -115,7 +115,7 @@ impl LinkSize {
             .layers
             .iter()
             .filter_map(|it| it.features.delta_rule.as_ref());
-        let layer = (rules.map(|rule| delta_slice_bytes(model, &rule, own))).fold(layer, u64::max);
+        let layer = (rules.map(|rule| delta_slice_bytes(model, rule, own))).fold(layer, u64::max);
         let logits = TokenBlocks::of_head(head_rows).rows() as u64 * model.head_outputs() as u64;
         Self {
             scores,

@@ -178,7 +178,7 @@ impl History {
         let _span = tracing::info_span!("forward").entered();
         let registration = &model.registered;
         let descriptor = &registration.descriptor;
-        let decoder = check_model(&registration)?;
+        let decoder = check_model(registration)?;
         let segments = registration.group_segments(group);
         let streams = self.split(descriptor, segments.start, hidden_state)?;
         let mut streams: Vec<Vec<i32>> = streams.into_iter().map(<[i32]>::to_vec).collect();
@@ -195,7 +195,7 @@ impl History {
                     tree: None,
                     tree_bytes: 0,
                 };
-                let link = &LinkRun::new(&registration, prefix.clone(), None, vec![parent]);
+                let link = &LinkRun::new(registration, prefix.clone(), None, vec![parent]);
                 let link = Some(link);
                 let job = JobInput { input, link };
                 check_text(descriptor, job.text())?;
@@ -219,7 +219,7 @@ impl History {
         let committed: Vec<_> = with_state.iter().map(|layer| &layers[layer]).collect();
         let tree = commit_layers::<S, B>(backend, descriptor, &committed).map(Arc::new);
         let layer = |layer: usize| layers.remove(&layer).unwrap_or_default();
-        Ok(GroupState::new(&registration, group, layer, tree))
+        Ok(GroupState::new(registration, group, layer, tree))
     }
 }
 

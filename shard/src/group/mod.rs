@@ -379,7 +379,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         }
         for assigned in assigned.iter_mut().flatten() {
             let span = assigned.span.clone();
-            assigned.states = StateOracle::of_span(&self.registration, statement, span);
+            assigned.states = StateOracle::of_span(self.registration, statement, span);
         }
         let pipelines = &mut create_pipelines(self, &statement.input, assigned);
         let mut proving = Phases::default();

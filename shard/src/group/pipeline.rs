@@ -146,7 +146,7 @@ pub(crate) fn create_pipelines<'a, S: HashSuite, B: Backend>(
             prover,
             layout: prover.registration.segments(input),
             spans,
-            settings: PipelineSettings::of(&prover.registration),
+            settings: PipelineSettings::of(prover.registration),
             moved_spans: 0,
             work: prover.memory.claim(MemoryUse::Work, 0),
         })

@@ -72,7 +72,7 @@ pub fn assert_valid_alone(link: &[u8], parent: &Checkpoint) {
     let reader = &mut Reader::new(link);
     let header = LinkHeader::read(reader).unwrap();
     let model = &MODEL.registered;
-    check_link(&model, &header, reader, Some(parent), None).unwrap();
+    check_link(model, &header, reader, Some(parent), None).unwrap();
 }
 
 /// Returns the proof with another header in its first link.

@@ -510,8 +510,8 @@ impl CommittedGroup {
             weight_stack(&model.descriptor, matrices).rows(params.h)
         };
         let mut proof = GroupProof::default();
-        let mut fork = opening_fork::<Blake2s>(&model, seed, self.group.index());
-        let mut layout = GroupOracles::of(&model, model.segments(statement.input()));
+        let mut fork = opening_fork::<Blake2s>(model, seed, self.group.index());
+        let mut layout = GroupOracles::of(model, model.segments(statement.input()));
         let mut folded = Vec::new();
         let mut oracles = Vec::new();
         let mut histograms = Vec::new();

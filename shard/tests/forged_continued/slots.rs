@@ -96,7 +96,7 @@ fn check(link: &[u8], parent: Option<&Checkpoint>) -> Result<(), VerifyError> {
     let reader = &mut Reader::new(link);
     let header = LinkHeader::read(reader).unwrap();
     let model = &MODEL.registered;
-    check_link(&model, &header, reader, parent, None).map(drop)
+    check_link(model, &header, reader, parent, None).map(drop)
 }
 
 #[track_caller]

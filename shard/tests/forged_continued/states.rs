@@ -250,7 +250,7 @@ fn grind_seed(header: &LinkHeader, parent: &Checkpoint) -> u64 {
     let roots = header.state_roots.clone();
     let link = Link::new(header.prefix.clone(), Some(parent.clone()), roots);
     let model = &MODEL.registered;
-    let statement = LazyStatement::for_link(&model, header.header.input(), link).unwrap();
+    let statement = LazyStatement::for_link(model, header.header.input(), link).unwrap();
     let roots = &header.header.roots;
     ProofSeed::<Blake2s>::draw(&Simd::default(), &MODEL.registered, &statement, roots).nonce()
 }

@@ -81,18 +81,18 @@ fn end_task(
     worker: &mut WorkerState,
     outcome: Result<StoredResult, TaskFailure>,
 ) {
-    if let Some(assignment) = worker.assignment.take() {
-        if let Some(graph) = tasks.graph(&assignment.run_name) {
-            graph.lock().reports.push(match outcome {
-                Ok(stored) => graph::Report::Finished(stored, assignment.started_at.elapsed()),
-                Err(failure) => graph::Report::Failed {
-                    task: assignment.id,
-                    node,
-                    name: worker.name.clone(),
-                    failure,
-                },
-            });
-        }
+    if let Some(assignment) = worker.assignment.take()
+        && let Some(graph) = tasks.graph(&assignment.run_name)
+    {
+        graph.lock().reports.push(match outcome {
+            Ok(stored) => graph::Report::Finished(stored, assignment.started_at.elapsed()),
+            Err(failure) => graph::Report::Failed {
+                task: assignment.id,
+                node,
+                name: worker.name.clone(),
+                failure,
+            },
+        });
     }
     tasks.changed.send_replace(());
 }

@@ -83,7 +83,7 @@ impl Statement {
     /// [`GateError::Unsupported`] if such proofs cannot be compressed, and [`GateError::Circuit`] for
     /// lengths that the model does not accept.
     pub fn blank(model: &Registered, input: &PublicInput, mode: u8) -> Result<Self, GateError> {
-        let verifier = checked_verifier(&model, input, mode)?;
+        let verifier = checked_verifier(model, input, mode)?;
         let mut header = verifier.blank_header();
         if Padded::read(input).map_err(VerifyError::from)?.is_some() {
             header = Header {

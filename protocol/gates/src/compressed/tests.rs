@@ -237,8 +237,8 @@ fn a_node_plans_the_tree_of_a_sampled_proof_from_its_divisions() {
     let model = Registered::read(&golden("reference-1/short-batch/registered.obr")).unwrap();
     let model = &model;
     let proof = golden("reference-1/short-batch/sampled.obk");
-    let (tree, _) = Tree::of_proof(&model, &proof).unwrap();
-    let on_node = |divisions: &[u8]| Tree::of_header(&model, tree.header().clone(), divisions);
+    let (tree, _) = Tree::of_proof(model, &proof).unwrap();
+    let on_node = |divisions: &[u8]| Tree::of_header(model, tree.header().clone(), divisions);
     assert_eq!(on_node(&tree.divisions()).unwrap().steps(), tree.steps());
     assert!(on_node(&[]).is_err());
 }
@@ -250,7 +250,7 @@ fn the_sections_of_a_group_stay_near_their_size_and_have_fixed_gates() {
     let model = Registered::read(&golden("reference-1/short-batch/registered.obr")).unwrap();
     let model = &model;
     let proof = golden("reference-1/short-batch/sampled.obk");
-    let (tree, groups) = Tree::of_proof(&model, &proof).unwrap();
+    let (tree, groups) = Tree::of_proof(model, &proof).unwrap();
     let head = groups.len() - 1;
     let sections = tree.sections(head, Some(&groups[head]), MAX_CELLS).unwrap();
     let division = sections.division();

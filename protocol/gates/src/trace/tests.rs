@@ -48,7 +48,7 @@ impl Stored {
     /// Records all groups in one step: with the proof, or as for a key.
     fn record(&self, has_proof: bool) -> Result<Recording, GateError> {
         let model = &self.registered;
-        let verifier = RecordedVerifier::new(&model, &self.header.input(), self.header.mode)?;
+        let verifier = RecordedVerifier::new(model, &self.header.input(), self.header.mode)?;
         let blank = verifier.blank_header();
         let header = if has_proof { &self.header } else { &blank };
         let part = Part::Groups(verifier.group_count(), has_proof.then_some(&self.body));
@@ -88,10 +88,10 @@ fn the_noise_of_a_sampled_batch_follows_from_the_prompts_on_wires() {
     let honest = stored(SAMPLED);
     let model = &honest.registered;
     let input = honest.header.input();
-    let verifier = RecordedVerifier::new(&model, &input, honest.header.mode).unwrap();
+    let verifier = RecordedVerifier::new(model, &input, honest.header.mode).unwrap();
     let head = honest.registered.segments(&input).count() - 1;
-    let statement = LazyStatement::new::<Blake2s>(&model, input.clone(), honest.header.mode);
-    let circuit = statement.unwrap().segment_circuit(&model, head).unwrap();
+    let statement = LazyStatement::new::<Blake2s>(model, input.clone(), honest.header.mode);
+    let circuit = statement.unwrap().segment_circuit(model, head).unwrap();
     let point: Vec<_> = (0..32)
         .map(|k| QM31::from_u32_unchecked(k, 3, k * k, 7))
         .collect();
@@ -220,10 +220,10 @@ fn only_ids_of_the_vocabulary_and_small_outputs_are_statements() {
 fn compare_with_circuit(stored: &Stored, input: PublicInput, segment: usize) -> [usize; 2] {
     let model = &stored.registered;
     let mode = stored.header.mode;
-    let verifier = RecordedVerifier::new(&model, &input, mode).unwrap();
+    let verifier = RecordedVerifier::new(model, &input, mode).unwrap();
     let circuit_of = |input: &PublicInput| {
-        let statement = LazyStatement::new::<Blake2s>(&model, input.clone(), mode).unwrap();
-        statement.segment_circuit(&model, segment).unwrap()
+        let statement = LazyStatement::new::<Blake2s>(model, input.clone(), mode).unwrap();
+        statement.segment_circuit(model, segment).unwrap()
     };
     let circuit = circuit_of(&input);
     let blank = circuit_of(&verifier.blank_header().input());

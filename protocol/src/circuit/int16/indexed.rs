@@ -53,7 +53,7 @@ pub(crate) fn has_enough_scores(model: &Int16Model, text: Text<'_>) -> bool {
 pub(crate) fn all_indexed_from(model: &Int16Model) -> Option<u64> {
     let scores = min_scores(model);
     let mut layers = model.layers.iter();
-    let are_all = layers.all(|layer| !layer.has_attention() || is_indexed(model, &layer, scores));
+    let are_all = layers.all(|layer| !layer.has_attention() || is_indexed(model, layer, scores));
     are_all.then_some(scores)
 }
 

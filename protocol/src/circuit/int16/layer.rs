@@ -141,7 +141,7 @@ impl Layer<'_> {
         let spec = &declared.spec.o;
         let matrix =
             (declared.projection(FeatureMatrix::DeltaOutput)).with_bias(builder, &spec.bias);
-        let output = BranchOutput::new(builder, context, &spec, matrix, None, None);
+        let output = BranchOutput::new(builder, context, spec, matrix, None, None);
         let add = |(t, v): (usize, &BranchInput)| {
             let x = self.shifted_stream(builder, t);
             output.add(builder, context, "attn", t, &x, v)

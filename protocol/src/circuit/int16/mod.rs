@@ -209,7 +209,6 @@ pub(super) fn build_with_form(
     let segments = Segments::of_layers(model.layers.len(), input.tokens());
     let pass = segments.pass(index);
     let layer = pass.as_ref().and_then(|pass| model.layers.get(pass.layer));
-    let layer = layer;
     // Only this segment's layer is validated. A caller that builds all segments thereby validates
     // all layers.
     check_sizes(model)
@@ -264,7 +263,7 @@ pub(super) fn build_with_form(
     };
     match layer.zip(pass) {
         _ if index == 0 => embed::build(&mut builder, &context),
-        Some((layer, pass)) => layer::build(&mut builder, &context, &layer, &pass),
+        Some((layer, pass)) => layer::build(&mut builder, &context, layer, &pass),
         None => head::build(&mut builder, &context),
     }
     builder.finish()

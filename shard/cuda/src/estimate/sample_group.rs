@@ -170,7 +170,7 @@ pub fn prove_group_alone<D: Device>(
     let registered = &model.registered;
     let registration = &model.registered;
     let input = text.input();
-    let link = text.start_link(&registration);
+    let link = text.start_link(registration);
     let layout = registration.layout_of(text.text());
     let group = layout.groups().get(index).ok_or(JobError::Place)?;
     let devices = [ProverDevice { backend, model }];
@@ -192,7 +192,7 @@ pub fn prove_group_alone<D: Device>(
     on_event(GroupEvent::Committed);
 
     let statement = match &link {
-        Some(link) => LazyStatement::for_link(&registration, input.clone(), link.statement()),
+        Some(link) => LazyStatement::for_link(registration, input.clone(), link.statement()),
         None => LazyStatement::new::<Blake2s>(
             registered,
             input.clone(),

@@ -98,12 +98,12 @@ pub(super) fn arrange(model: &Int16Model, index: usize, matrix: Matrix) -> Matri
     let layer = index.checked_sub(1).and_then(|l| model.layers.get(l));
     match layer.and_then(|layer| layer.features.delta_rule.as_ref()) {
         Some(rule) if is(FeatureMatrix::DeltaGates) => {
-            delta_gates_matrix(model, &rule, &first(2 * rule.heads.len() * matrix.inputs))
+            delta_gates_matrix(model, rule, &first(2 * rule.heads.len() * matrix.inputs))
         }
         Some(rule) if is(FeatureMatrix::DeltaTaps) => {
             let blocks = rule.projected_blocks();
             let taps = first((DeltaRule::TAPS * blocks.count) << blocks.log);
-            delta_taps_matrix(model, &rule, taps.as_chunks().0)
+            delta_taps_matrix(model, rule, taps.as_chunks().0)
         }
         _ => matrix,
     }

@@ -122,14 +122,14 @@ impl OperationCounts {
         let mut registered = vec![Self::default(); segments.registered(segments.count())];
         for group in model.layout_of(text).groups() {
             for span in group.spans() {
-                let kind = |segment| SegmentKind::new(&model, text, segment);
+                let kind = |segment| SegmentKind::new(model, text, segment);
                 let kinds: Vec<SegmentKind> = span.clone().map(kind).collect();
                 let mut counts = match known.iter().find(|(other, _)| *other == kinds) {
                     Some((_, counts)) => counts.clone(),
                     None => {
-                        let circuit = statement.span_circuit(&model, span.clone())?;
+                        let circuit = statement.span_circuit(model, span.clone())?;
                         let mut counts = Self::of_span(&model.descriptor, &circuit, &kinds);
-                        if let Some(scores) = indexed_scores(&model, statement, span, &circuit)? {
+                        if let Some(scores) = indexed_scores(model, statement, span, &circuit)? {
                             counts.add_indexed(&model.descriptor, &scores, leaves);
                         }
                         known.push((kinds, counts.clone()));
@@ -138,7 +138,7 @@ impl OperationCounts {
                 };
                 let encoded_weights = (1.0 - codeword_share) * counts.count(Operation::Weight);
                 counts.add(Operation::EncodedWeight, encoded_weights);
-                for oracle in StateOracle::of_span(&model, statement, span.clone()) {
+                for oracle in StateOracle::of_span(model, statement, span.clone()) {
                     counts.add_state(&model.descriptor, &oracle, leaves);
                 }
                 let group_share = span.len() as f64 / group.segments().len() as f64;
@@ -279,7 +279,7 @@ impl SegmentKind {
                 None => 0..input.sequences.iter().map(|s| s.completion as usize).sum(),
             },
         };
-        let shapes = segment_shapes(&descriptor, segments.registered(segment));
+        let shapes = segment_shapes(descriptor, segments.registered(segment));
         let layer = descriptor.int16().zip(pass.as_ref());
         let positions = text.inherited() + rows.start..text.inherited() + rows.end;
         Self {

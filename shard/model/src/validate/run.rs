@@ -108,7 +108,7 @@ impl Step {
         model: &Registered,
         limits: LinkLimits,
     ) -> Result<Vec<LazyStatement>, VerifyError> {
-        let link_model = LinkModel::new(&model)?;
+        let link_model = LinkModel::new(model)?;
         let [prompt, completion] =
             [self.sequence.prompt, self.sequence.completion].map(|count| vec![0; count as usize]);
         let answer = Answer::new(&prompt, &completion, None, SequenceLists::default())
@@ -122,7 +122,7 @@ impl Step {
             let (input, prefix) = answer.link(rows);
             let parent =
                 has_parent.then(|| Checkpoint::claimed(model_id, prefix.ids(), &roots, slot));
-            LazyStatement::for_link(&model, input, Link::new(prefix, parent, roots.clone()))
+            LazyStatement::for_link(model, input, Link::new(prefix, parent, roots.clone()))
         };
         // A hybrid proves the tokens after its parent's last slot again.
         let inherited = own_slot.map_or(self.inherited_tokens, |slot| {

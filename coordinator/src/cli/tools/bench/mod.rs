@@ -289,8 +289,8 @@ fn work_by_phase(model: &Model, statements: &[LazyStatement]) -> Result<[Operati
                 for (sum, count) in sums.iter_mut().zip(counts) {
                     *sum += count;
                 }
-                let states = StateOracle::of_span(&registration, statement, span.clone());
-                let scores = indexed_scores(&registration, statement, span, &circuit)?;
+                let states = StateOracle::of_span(registration, statement, span.clone());
+                let scores = indexed_scores(registration, statement, span, &circuit)?;
                 let added = peak::count_link(&states, scores.as_ref(), row_log, blowup_log);
                 let [encode, .., open, histogram] = &mut sums;
                 for (sum, count) in [encode, histogram, open].into_iter().zip(added) {

@@ -164,11 +164,11 @@ fn the_steps_of_a_class_have_fixed_gates_which_classes_of_equal_rows_share() {
     let model = model();
     let model = &model;
     let [first, second] = [8, 127].map(|checked| Class::new(127, checked).blank().input());
-    let sibling = Tree::of_lengths(&model, &first, DEFAULT_MODE).unwrap();
+    let sibling = Tree::of_lengths(model, &first, DEFAULT_MODE).unwrap();
     let mut leaves = Vec::new();
     let on_leaf = |leaf: &crate::Recording| leaves.push(fingerprint(leaf));
     let (tree, shared) =
-        Tree::with_leaves(&model, &second, DEFAULT_MODE, Some(&sibling), on_leaf).unwrap();
+        Tree::with_leaves(model, &second, DEFAULT_MODE, Some(&sibling), on_leaf).unwrap();
     assert_eq!((shared, tree.steps().len()), (1, 4));
     assert_ne!(tree.name(), sibling.name());
     let record = |tree: &Tree<'_>, step: usize| tree.record(&vec![WRAP_KEY; step], &[]).unwrap();

@@ -133,7 +133,7 @@ impl<D: Device> CudaBackend<D> {
             WitnessInput::Int16LayerPass(input, layer_pass) => {
                 pass.retained = (self.retained_span.as_ref()).map(|span| span.steps(layer_pass));
                 let spec = &input.model.layers[input.layer];
-                Some(RangeMonitor::new(input.model, input.layer, &spec))
+                Some(RangeMonitor::new(input.model, input.layer, spec))
             }
             _ => None,
         };

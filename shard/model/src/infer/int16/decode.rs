@@ -110,7 +110,7 @@ impl<'d> Session<'d> {
             let weights = source.packed(layer + 1)?;
             shape::check_packed(descriptor, &weights, layer + 1)?;
             let caches = self.sequences.all_layer_caches(layer);
-            pass.run_layer(layer, &spec, &weights, caches, &mut x);
+            pass.run_layer(layer, spec, &weights, caches, &mut x);
         }
         for (row, kind) in pass.overflows() {
             self.sequences
@@ -686,7 +686,7 @@ impl<'a> ForwardPass<'a> {
                     // high limb.
                     let at = (n * token_count + row) * 2;
                     let high = acc[at + 1].wrapping_add(hidden_bias.get(n).copied().unwrap_or(0));
-                    *x = add_to_stream(&spec, n, *x, [acc[at], high]);
+                    *x = add_to_stream(spec, n, *x, [acc[at], high]);
                 }
             };
             if let Some(norms) = layer.spec.features.post_norms {

@@ -162,7 +162,7 @@ pub(super) fn checked_layer_spec(
     if !is_feed_forward && descriptor.shares_norm(index + 1) {
         return Err(InferError::Segment(index + 1));
     }
-    check_features(descriptor, &spec)?;
+    check_features(descriptor, spec)?;
     Ok(spec)
 }
 

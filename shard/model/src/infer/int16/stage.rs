@@ -712,7 +712,7 @@ impl Stage {
             // Work that starts on a pool thread is distributed to the other threads much sooner.
             // Weights are read outside the pool, because fetching them may wait for work that needs
             // the pool.
-            rayon::scope(|_| pass.run_layer(segment - 1, &spec, &weights, own_caches, &mut x));
+            rayon::scope(|_| pass.run_layer(segment - 1, spec, &weights, own_caches, &mut x));
             for ((state, cache), recurrent) in states.iter_mut().zip(caches).zip(recurrent) {
                 state.cache[layer] = cache;
                 state.recurrent[layer] = recurrent;

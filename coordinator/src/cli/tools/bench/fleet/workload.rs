@@ -208,7 +208,7 @@ impl<'a> AlikeLayers<'a> {
         let segments = model.segments(&statement.input);
         let is_first =
             |&index: &usize| first_alike[segments.registered(index)] == segments.registered(index);
-        let build = |index| Ok((index, statement.segment_circuit(&model, index)?));
+        let build = |index| Ok((index, statement.segment_circuit(model, index)?));
         let circuits = (0..segments.count()).filter(is_first).map(build);
         Ok(Self {
             circuits: circuits.collect::<Result<_, VerifyError>>()?,

@@ -23,7 +23,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         let spec = &self.input.model.layers[self.input.layer];
         let input = self.input_stream(pass)?;
         let mut own = self.over(&pass.blocks);
-        let output = own.apply_layer(&spec, pass, &input)?;
+        let output = own.apply_layer(spec, pass, &input)?;
         let len = pass.output_len(own.input.model);
         if len == output.x.len {
             return Some(output.x);
