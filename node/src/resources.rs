@@ -25,7 +25,7 @@ pub const UNLIMITED: u64 = u64::MAX;
 /// An unlimited cache leaves this much of its disk free, for a coordinator's jobs and for other
 /// programs. A fraction would shrink with every further process that shares the disk.
 const FREE_DISK_BYTES: u64 = 16 << 30;
-/// An unlimited cache may take this much of a smaller disk, as it could in release 0.2.0.
+/// An unlimited cache may take this much of a smaller disk.
 const MIN_UNLIMITED_BYTES: u64 = 64 << 30;
 /// The generation memory divided by this number is for KV caches and for activations saved for a
 /// later proof; the rest is for weights.

@@ -534,7 +534,7 @@ pub(crate) enum TreeSource<B: Backend> {
     Shared,
     /// The tree of an earlier commitment to the same witness.
     Existing(CommittedTree<B>),
-    /// A new tree of its own, which only earlier formats build.
+    /// A new tree of its own, which is built only for a model without layer groups.
     Own(OwnTree),
 }
 

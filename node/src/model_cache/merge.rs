@@ -1,4 +1,4 @@
-//! Takes over the caches that release 0.2.0 and earlier kept for each further GPU of a process.
+//! Merges a model cache that a process stored for a further GPU into the cache that its GPUs share.
 
 use std::io;
 use std::path::Path;

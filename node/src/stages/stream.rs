@@ -137,8 +137,8 @@ impl StageService {
         }
     }
 
-    /// Returns the context of a stream. A node that does not generate retains no weights, in case a
-    /// coordinator of release 0.2.0 gives it a stage while no other node offers one.
+    /// Returns the context of a stream. A node that does not generate retains no weights, even if it is
+    /// given a stage.
     fn context(&self, generates: bool) -> StageContext {
         let session = self.session.clone();
         let host = &self.session.node.host;

@@ -30,6 +30,6 @@ pub mod watch;
 
 pub use address::CoordinatorAddress;
 
-/// The version of the product, which peers report to each other. Crates that keep the version of
-/// an earlier release use it instead of their own.
+/// The version of the product, which peers report to each other. Crates that have a version of their
+/// own report this one instead.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");

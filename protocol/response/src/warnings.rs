@@ -28,7 +28,7 @@ codes! {
     UNCHECKED_WEIGHTS = "unchecked_weights";
     /// The registrar chose the scale of the logits, on which the verdict relies.
     UNCHECKED_SCALE = "unchecked_scale";
-    /// The prover chose an earlier release's registration of the named model.
+    /// The prover chose a registration of the named model that is not the newest.
     EARLIER_REGISTRATION = "earlier_registration";
     /// A file that gives meaning to the tokens or the output is missing or invalid.
     UNCHECKED_FILES = "unchecked_files";
@@ -68,7 +68,7 @@ codes! {
     ADDED_FIELD = "added_field";
     /// A response does not have the form that the server must have sent.
     CONVERTED_RESPONSE = "converted_response";
-    /// The server read the request as an earlier release does.
+    /// The server read the request in a dialect other than the current one.
     EARLIER_DIALECT = "earlier_dialect";
     /// The answer follows the first grammar, which forbids some valid JSON.
     GRAMMAR_1 = "grammar_1";

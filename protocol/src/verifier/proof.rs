@@ -1,8 +1,8 @@
 //! Reads and writes `proof.obk`, the canonical, versioned and size-bounded encoding of a proof.
 //!
 //! A proof starts with a header that holds the statement. Each layer group follows, with the claims
-//! and row sumchecks of its spans and then its aggregated opening. Earlier formats have one group,
-//! whose segments may have their own openings. Lengths follow from the registered model and the
+//! and row sumchecks of its spans and then its aggregated opening. A model without layer groups has one
+//! group, whose segments may have their own openings. Lengths follow from the registered model and the
 //! header, so almost nothing is length-prefixed and every proof has exactly one encoding.
 
 use super::bytes::{BytesError, Reader, put_felts};

@@ -122,7 +122,7 @@ impl<B: Backend> CommittedGroup<B> {
         }
     }
 
-    /// Returns the root of the group's values. An earlier format may have several.
+    /// Returns the root of the group's values. A model without layer groups may have several.
     #[must_use]
     pub fn roots(&self) -> &[Digest] {
         &self.roots
@@ -384,7 +384,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         let pipelines = &mut create_pipelines(self, &statement.input, assigned);
         let mut proving = Phases::default();
         // By default every span starts from the seed, so all devices work at once. Mode 0 chains
-        // the spans instead, as the earlier formats could.
+        // the spans instead.
         let proof = match &trees {
             SharedTrees::Group(trees) if statement.mode != Mode::Sequential => {
                 let seed = seed.seed();

@@ -73,10 +73,10 @@ pub(crate) struct AssignedSpan<B: Backend> {
     /// The counterpart of `retaining_backend` for a witness that the CPU computes.
     memo: WitnessMemo,
     /// What remains of the commitment when the witness is evicted. In a group, that is its shape, masks and root.
-    /// Only earlier formats have a Merkle tree for each span.
+    /// Only a model without layer groups has a Merkle tree for each span.
     tree: Option<CommittedTree<B>>,
-    /// The file of the segment's committed weights, retained for the queries. Only earlier formats store
-    /// codewords in it.
+    /// The file of the segment's committed weights, retained for the queries. Only a model without
+    /// layer groups stores codewords in it.
     weight_codewords: Option<RegisteredWords>,
     /// The oracles of the span's keys and values in a link, once its statement is known.
     pub(super) states: Vec<StateOracle>,

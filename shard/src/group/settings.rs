@@ -1,4 +1,4 @@
-//! Holds the settings in which the devices of layer groups differ from those of earlier formats.
+//! Holds the device settings that differ between models with and without layer groups.
 
 use crate::ungrouped;
 use crate::ungrouped::segment::OwnTree;

@@ -1,4 +1,4 @@
-//! Commits and proves public weights of an earlier format, as a single group.
+//! Commits and proves the public weights of a model without layer groups, as a single group.
 
 use super::aggregate::{open_all, open_all_joint};
 use super::segment::OwnTree;
@@ -102,7 +102,7 @@ pub(crate) fn commit<S: HashSuite, B: Backend>(
     Ok((trees, phases))
 }
 
-/// Proves and opens the segments of an earlier format, or a layer group in mode 0.
+/// Proves and opens the segments of a model without layer groups, or a layer group in mode 0.
 pub(crate) fn prove<S: HashSuite, B: Backend>(
     prover: &GroupProver<'_, S, B>,
     pipelines: &mut [Pipeline<'_, S, B>],

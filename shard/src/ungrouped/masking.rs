@@ -1,4 +1,4 @@
-//! Commits and proves hidden weights of an earlier format, as a single group.
+//! Commits and proves the hidden weights of a model without layer groups, as a single group.
 
 use super::group::EarlierTrees;
 use crate::group::masking::{MaskedSpan, OpeningPlan, push_fork};

@@ -7,9 +7,9 @@
 //! | 3 | joint, for the whole model | one | [`single_tree`] |
 //! | 2 | separate, per segment | one per segment; one in mode 2 | [`separate_trees`] |
 //!
-//! One process proves a registration of an earlier format as a single group, with [`group`] or, for
-//! hidden weights, [`masking`]. A cluster proves it with the steps of [`segment`]. Other modules
-//! export the public items of this one.
+//! One process proves a model without layer groups as a single group, with [`group`] or, for hidden
+//! weights, [`masking`]. A cluster proves it with the steps of [`segment`]. Other modules export the
+//! public items of this one.
 
 pub(crate) mod aggregate;
 pub(crate) mod group;

@@ -1,5 +1,6 @@
-//! Runs one device's segments in the earlier formats and modes. A segment is encoded as soon as its
-//! witness is known, its fork may wait for the previous one, and it may have an opening of its own.
+//! Runs one device's segments for a model without layer groups, or in mode 0. A segment is encoded as
+//! soon as its witness is known, its fork may wait for the previous one, and it may have an opening of
+//! its own.
 
 use super::segment::{OwnTree, open_in_fork, replay_fork};
 use crate::group::pipeline::{Pipeline, ReducedSpan};

@@ -121,7 +121,7 @@ impl KeyList {
     /// Reads a list's file.
     ///
     /// # Errors
-    /// [`VerifyError::Input`] if it is none, or is of a later release.
+    /// [`VerifyError::Input`] if it is none, or has an unknown format or derivation.
     pub fn read(bytes: &[u8]) -> Result<Self, VerifyError> {
         let refusal = |reason: &str| VerifyError::Input(format!("the key list {reason}"));
         let damaged = || refusal("is damaged, or is not a file from `obelysk chain key --out`");

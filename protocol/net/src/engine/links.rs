@@ -10,8 +10,7 @@ use super::EngineError;
 pub const STATE_MISSING: &str =
     "no available node retains the keys and values that this link inherits";
 
-/// Returns whether a refusal or a failure has the reason [`STATE_MISSING`]. The released messages
-/// carry only a text.
+/// Returns whether the text of a refusal or a failure has the reason [`STATE_MISSING`].
 #[must_use]
 pub fn is_state_missing(reason: &str) -> bool {
     reason.contains(STATE_MISSING)

@@ -19,7 +19,7 @@ pub const MAX_JOBS: u32 = 192;
 /// Maximum size of a response, which is the frame's payload.
 const MAX_RESPONSE_BYTES: u64 = 256 << 20;
 
-/// The usage limits of a credential. The default limits nothing that release 0.2.0 allowed.
+/// The usage limits of a credential. The default has no quotas, and allows every priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]

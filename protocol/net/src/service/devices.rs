@@ -55,7 +55,7 @@ pub enum StageMode {
     Stages,
     /// The CPU generates.
     Cpu,
-    /// A mode that a later release added.
+    /// A mode that this program does not know.
     #[serde(other)]
     Other,
 }

@@ -74,7 +74,7 @@ pub enum JobKind {
     Wrap,
     /// It registers and publishes a model.
     Register,
-    /// A later release has added its kind.
+    /// A kind that this program does not know.
     #[serde(other)]
     Other,
 }
@@ -108,7 +108,7 @@ pub struct JobStatus {
     /// The name under which the model is published, if it has one.
     pub model_name: Option<String>,
     /// The id of the client that submitted it. `None` for an administrator or an anonymous client,
-    /// and for a job that a coordinator of release 0.2.0 or earlier accepted.
+    /// and for a stored job that records no owner.
     pub owner: Option<Id<32>>,
     /// That credential's name: `administrator` or `anonymous` if it is no client, and empty if it
     /// is unknown.

@@ -2,9 +2,8 @@
 //! cover.
 //!
 //! A stream begins with `OBLS` and a service's name, padded with zeros to the size of a frame
-//! header. The coordinator accepts or refuses it in one frame. Each frame is a JSON header, to
-//! which later releases may add keys, and a raw payload. A coordinator that has no services sees a
-//! frame with the wrong magic and ends the stream, which the caller reports as
+//! header. The coordinator accepts or refuses it in one frame. Each frame is a JSON header and a raw
+//! payload. If the coordinator does not have the service, the caller reports
 //! [`ServiceError::Unsupported`].
 //!
 //! The types in this module describe the messages between processes of the same release. They are
@@ -54,7 +53,7 @@ pub enum ServiceError {
     /// The connection failed, or the coordinator refused.
     #[error(transparent)]
     Transport(#[from] TransportError),
-    /// The coordinator runs an earlier release.
+    /// The coordinator does not have the service.
     #[error("the coordinator does not have the service `{0}`; upgrade it to this release")]
     Unsupported(String),
     /// The peer violated the service's protocol.

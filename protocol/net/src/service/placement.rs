@@ -35,7 +35,7 @@ pub struct Share {
     pub resident: u32,
     /// The reason why the node was excluded, if it was.
     pub failure: Option<String>,
-    /// The same reason as a type. Release 0.2.0 and earlier send none.
+    /// The same reason as a type.
     #[serde(default)]
     pub obstacle: Option<Obstacle>,
     /// The replica in which the node generates, if any.

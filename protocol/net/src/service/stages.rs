@@ -382,8 +382,7 @@ pub enum FromNode {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         generation: Option<GenerationMemory>,
     },
-    /// The node is shutting down or giving up a GPU, and serves until [`ToNode::Drained`]. A
-    /// coordinator of an earlier release ends the stream instead.
+    /// The node is shutting down or giving up a GPU, and serves until [`ToNode::Drained`].
     Draining,
     /// The payload has all rows of a pass as they enter a mirrored segment.
     Rows {
@@ -428,14 +427,14 @@ pub enum FromNode {
         /// The result of each chunk that requests token lists, in order.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         scored: Vec<ScoredTokens>,
-        /// The CPU and GPU time of the pass, which earlier releases do not report.
+        /// The CPU and GPU time of the pass.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         time: Option<PassTime>,
         /// For each sequence of the pass in which the stage has wrapped or clipped a value, the first
-        /// such row. Earlier releases do not report it.
+        /// such row.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         out_of_range: BTreeMap<u64, usize>,
-        /// The same for wrapped values alone, which releases before 0.3.0 do not report.
+        /// The same for wrapped values alone.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         wrapped: BTreeMap<u64, usize>,
         /// For each sequence whose lists grow, the size of the list of each token in the payload.

@@ -70,7 +70,7 @@ pub enum Obstacle {
     },
     /// The node's release cannot do this work.
     ReleaseTooOld,
-    /// A reason that a later release added.
+    /// A reason that this program does not know.
     #[serde(other)]
     Other,
 }
@@ -306,7 +306,7 @@ pub struct NodeSupply {
     pub fitness: Fitness,
     /// Its obstacles to the models that are pushed or wanted.
     pub problems: Vec<Problem>,
-    /// Its GPU usage, which release 0.2.0 and earlier do not report.
+    /// Its GPU usage.
     #[serde(default, skip_serializing_if = "DeviceReport::is_empty")]
     pub devices: DeviceReport,
 }
@@ -411,7 +411,7 @@ pub enum FailureCause {
 }
 
 impl FailureCause {
-    /// Derives the cause from the message, which is all that release 0.2.0 and earlier provide.
+    /// Derives the cause from the message, for a failure that comes without a cause.
     #[must_use]
     pub fn from_released_message(message: &str) -> Self {
         if message.contains("the largest node has") {

@@ -22,7 +22,7 @@ pub enum ReceiptError {
     /// There is no `obelysk.receipt`.
     #[error("it has no receipt: save the whole response, or all events of a stream")]
     Missing,
-    /// The receipt is malformed, or from a later release.
+    /// The receipt is malformed, or has an unknown format.
     #[error("its receipt does not have the format `{FORMAT}`")]
     Format,
     /// The signature is invalid.

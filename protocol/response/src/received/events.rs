@@ -27,8 +27,7 @@ const DONE: &str = "data: [DONE]";
 /// The content of a streamed body.
 pub(super) struct Stream {
     pub events: Vec<Value>,
-    /// Whether a text has one of the [`LINE_SEPARATORS`] without an escape, as releases up to 0.2.0
-    /// send it.
+    /// Whether a text has one of the [`LINE_SEPARATORS`] without an escape, as a saved stream may.
     pub has_line_separator: bool,
     /// Whether no empty line ends the last event, which has no part of an answer.
     pub has_open_event: bool,

@@ -87,7 +87,7 @@ impl Abilities {
         // The limits on the candidates apply together or not at all. Without a top-k that is too
         // large, the others would imply a smaller one.
         let has_lists_for = |limited: &Decoding| {
-            // A stored answer may have the smaller top-k that earlier releases implied.
+            // A stored answer may have a smaller implied top-k.
             let may_be_stored = !is_strict && limited.has_implied_top_k();
             self.can_compose || !limited.has_growing_lists() || may_be_stored
         };

@@ -107,7 +107,7 @@ impl Request {
         let mut constraint = Constraint::of_text(String::new());
         constraint.reasoning = format.reasoning;
         add_calls(&mut constraint, format, notation, &strict);
-        // A released verifier expects no masks once `ignored` lists `tools.strict`.
+        // Grammar 1 has no masks once `ignored` lists `tools.strict`.
         constraint.has_grammar_1 =
             self.has_strict_call && strict.refused.is_empty() && constraint.in_grammar_1().is_ok();
         if let Some(calls) = &mut constraint.calls
@@ -119,7 +119,7 @@ impl Request {
         if validator.is_none() {
             self.report_refused(&strict.refused);
         } else if constraint.compile(Some(vocabulary)).is_ok() {
-            // A stop sequence can cut a call off, and released verifiers require the finish reason
+            // A stop sequence can cut a call off, and the verifier requires the finish reason
             // `stop` then. So only `ignored` can tell the client that calls may not be whole.
             if self.stops.is_empty() || !strict.refused.is_empty() {
                 self.report_refused(&strict.refused);
@@ -137,9 +137,9 @@ impl Request {
         self.ignored.extend(positions.iter().map(name));
     }
 
-    /// Returns this request, which must not be [constrained](Self::constrain) yet, as release 0.2.0
-    /// reads it, or `None` if that refuses it. Its prompts may differ. [`Self::constrain_call`]
-    /// comes next, unless the server declared that it ignores `tools.strict`.
+    /// Returns this request, which must not be [constrained](Self::constrain) yet, as it is read for a
+    /// stored response of grammar 1, or `None` if that grammar refuses it. Its prompts may differ.
+    /// [`Self::constrain_call`] comes next, unless the server declared that it ignores `tools.strict`.
     #[must_use]
     pub fn released(&self) -> Option<Self> {
         let mut request = self.clone();
@@ -157,8 +157,8 @@ impl Request {
         self.stops.is_empty().then_some(request)
     }
 
-    /// Constrains a demanded call of strict tools as release 0.2.0 does, if grammar 1 supports
-    /// their schemas and the notation in the prompt's `format`.
+    /// Constrains a demanded call of strict tools under grammar 1, if that supports their schemas and
+    /// the notation in the prompt's `format`.
     pub fn constrain_call(&mut self, format: &ReplyFormat) {
         let Some(notation) = format.notation().filter(|_| self.has_strict_call) else {
             return;

@@ -48,7 +48,7 @@ impl AnswerDecoding {
             && self.constraint.is_none()
     }
 
-    /// Whether no verifier before release 0.2.2 can check the answer, however short it is.
+    /// Whether the answer needs level 0.2.2, however short it is.
     #[must_use]
     pub fn needs_new_verifier(&self) -> bool {
         let is_new = |constraint: &Constraint| {
@@ -124,7 +124,7 @@ pub(super) fn parameter_names() -> impl Iterator<Item = &'static str> {
 /// Returns a decoding's options as the fields of a request.
 #[must_use]
 pub fn options_json(decoding: &Decoding) -> Vec<(&'static str, Value)> {
-    // Released logs and verifiers have both of these or neither, and top-k as an integer.
+    // Stored logs have both of these or neither, and top-k as an integer.
     let released = decoding.truncation().into_iter().flat_map(|truncation| {
         [
             (DecodingOption::TopK.name(), json!(truncation.top_k())),

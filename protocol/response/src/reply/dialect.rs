@@ -8,11 +8,11 @@ pub enum Dialect {
     /// Reasoning has its own fields, in replies and in a request's messages.
     #[default]
     Current,
-    /// Release 0.2.2: a message's `name` is dropped.
+    /// A message's `name` is dropped.
     Unnamed,
-    /// Release 7ca264fa: in addition, reasoning is part of the content, and a continued message is never trimmed.
+    /// In addition, reasoning is part of the content, and a continued message is never trimmed.
     InlineReasoning,
-    /// Release 4107a5c: in addition, nothing separates the text parts of a message.
+    /// In addition, nothing separates the text parts of a message.
     ConcatenatedParts,
 }
 

@@ -178,7 +178,7 @@ pub fn max_pair_tokens(model: &Descriptor) -> u32 {
     model.positions().min(model.max_tokens() as u32)
 }
 
-/// Whether a parameter asks for truncation. Release 0.2.0 lists those as ignored.
+/// Whether a parameter asks for truncation. A stored response may list those as ignored.
 #[must_use]
 pub fn is_truncation(parameter: &str) -> bool {
     [MAX_TOKENS, MAX_DOCUMENT_TOKENS].contains(&parameter)

@@ -1,8 +1,8 @@
-//! Defines the level of a response: the oldest release whose verifier must accept it.
+//! Defines the level of a response: the rules under which it was made, and by which it is verified.
 //!
 //! Servers answer only at the newest level. The others are for stored responses and logs.
 //! Code asks one of the level's questions, such as [`VerifierLevel::has_grammar_2`], so that this
-//! file lists what each release added.
+//! file lists what each level adds.
 
 use super::conversation::has_malformed_call;
 use super::decoding::parameter_names;
@@ -19,17 +19,18 @@ use std::str::FromStr;
 /// The field in which a request, and a response's `obelysk`, name a level.
 pub const OLDEST_VERIFIER: &str = "oldest_verifier";
 
-/// The oldest release whose verifier must accept a response. Later releases are greater.
+/// The rules under which a response was made, named after the release that introduced them. Later
+/// levels are greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "&str")]
 #[non_exhaustive]
 pub enum VerifierLevel {
-    /// Release 0.2.0.
+    /// Level 0.2.0.
     V0_2_0,
-    /// Release 0.2.1. A stored response that names no level has this one, or the one before.
+    /// Level 0.2.1. A stored response that names no level has this one, or the one before.
     #[default]
     V0_2_1,
-    /// Release 0.2.2.
+    /// Level 0.2.2.
     V0_2_2,
 }
 
@@ -116,7 +117,7 @@ impl VerifierLevel {
         self >= Self::V0_2_2
     }
 
-    /// Whether responses and receipts name the level. Earlier verifiers know no such field.
+    /// Whether responses and receipts name the level.
     #[must_use]
     pub fn is_announced(self) -> bool {
         self >= Self::V0_2_2
@@ -155,8 +156,8 @@ impl VerifierLevel {
         Ok(())
     }
 
-    /// Returns the level for a request that needs `self`, because earlier releases refuse its
-    /// `parameter`. No client of theirs can rely on an answer to it, unless it names such a level.
+    /// Returns the level for a request that needs `self`, because lower levels refuse its `parameter`.
+    /// It is an error if the request names a lower level.
     pub(super) fn required_by(
         self,
         parameter: &str,
@@ -177,7 +178,7 @@ impl VerifierLevel {
     }
 }
 
-/// Returns a parameter for which release 0.2.1 refuses the request, and that later ones obey.
+/// Returns a parameter for which level 0.2.1 refuses the request, and that higher levels obey.
 pub(super) fn refused_by_0_2_1(fields: &Fields, strict_parameters: bool) -> Option<&'static str> {
     let is_refused = |name: &&str| {
         let parameter = Parameter::named(name).filter(|_| fields.effective(name).is_some());
@@ -185,7 +186,7 @@ pub(super) fn refused_by_0_2_1(fields: &Fields, strict_parameters: bool) -> Opti
     };
     let beside_schema = response_format::has_format(fields).then_some("logprobs");
     let unless_skipped = VLLM_PARAMETERS.into_iter().filter(|_| strict_parameters);
-    // That release does not know this one, and an answer without it would be of no use.
+    // That level does not know this one, and an answer without it would be of no use.
     let names = parameter_names().chain([token_choices::NAME]);
     let mut names = names.chain(beside_schema).chain(unless_skipped);
     let is_malformed = fields.has_lone_surrogate || has_malformed_call(fields);

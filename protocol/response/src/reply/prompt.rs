@@ -237,7 +237,7 @@ impl Prompt {
         ids.find(|&id| !taken.insert(id.to_owned()))
     }
 
-    /// Makes a model skip its reasoning before JSON, as release 0.2.0 always does. Returns whether
+    /// Makes a model skip its reasoning before JSON, as it always does under grammar 1. Returns whether
     /// that is a change.
     pub fn skip_reasoning(&mut self) -> bool {
         let Self::Conversation(Chat {

@@ -32,7 +32,7 @@ const MAX_PROMPTS: usize = 2048;
 /// Maximum number of answers in one response.
 pub const MAX_ANSWERS: usize = MAX_PROMPTS * MAX_CHOICES;
 
-/// The way in which a request is read. The default is that of the servers of release 0.2.2.
+/// The way in which a request is read. Servers use [`Self::SERVED`], not the default.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RequestRules {
     /// Whether every invalid or unsupported parameter fails the request.
@@ -111,7 +111,7 @@ pub struct Request {
     pub(super) needed: Vec<String>,
     /// Whether strict tools are left for [`Self::constrain`].
     pub has_strict_tools: bool,
-    /// Whether release 0.2.0 tries to constrain a demanded call, in [`Self::constrain_call`].
+    /// Whether grammar 1 tries to constrain a demanded call, in [`Self::constrain_call`].
     pub has_strict_call: bool,
     /// Whether every token of an answer may have a mask.
     pub has_long_masks: bool,

@@ -209,7 +209,7 @@ impl ApiWriter {
 }
 
 /// Copies the number of cached tokens into `obelysk`. Both translated APIs have a field for it in
-/// `usage`, but no proof covers it, and the verifiers of release 0.2.0 reject any value there but 0.
+/// `usage`, but no proof covers it.
 fn with_cached_tokens(chat: &Value) -> Value {
     let mut chat = chat.clone();
     if let Some(count) = chat.pointer("/usage/prompt_tokens_details/cached_tokens")

@@ -41,8 +41,8 @@ pub enum CallFormat {
 pub enum CallCount {
     Any,
     One,
-    /// One demanded call in JSON, after which the answer ends without a closing tag. Verifiers of
-    /// release 0.2.0 accept nothing else.
+    /// One demanded call in JSON, after which the answer ends without a closing tag. Grammar 1 has no
+    /// other kind of call.
     Unclosed,
 }
 

@@ -58,7 +58,7 @@ pub enum SchemaError {
     /// A logged constraint is not one that a server makes.
     #[error("the constraint is malformed")]
     Malformed,
-    /// A later release logged the constraint.
+    /// The logged constraint has an unknown grammar.
     #[error("the schema is for grammar {0}, which this release does not know: use a newer one")]
     Grammar(u32),
     /// The allowed ids of the positions are empty, or exceed a limit.

@@ -67,10 +67,10 @@ pub struct Constraint {
     pub(crate) reasoning: Option<Reasoning>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) calls: Option<Calls>,
-    /// Whether release 0.2.0 constrains the same request.
+    /// Whether grammar 1 constrains the same request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_grammar_1: bool,
-    /// Whether the masks may exceed the limits of verifiers before release 0.2.2.
+    /// Whether the masks may exceed the limits of the levels before 0.2.2.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_long_masks: bool,
     /// Whether the masks have no limit at all. The log does not store this.
@@ -171,7 +171,7 @@ impl Constraint {
         self
     }
 
-    /// Lets the answer have as many masks as a verifier of release 0.2.2 accepts. No mask changes.
+    /// Lets the answer have as many masks as level 0.2.2 allows. No mask changes.
     /// Grammar 1 keeps its own limit.
     #[must_use]
     pub const fn with_long_masks(mut self) -> Self {
@@ -185,7 +185,7 @@ impl Constraint {
         self.has_long_masks
     }
 
-    /// Whether releases before 0.2.2 refuse this constraint in a log.
+    /// Whether this constraint needs level 0.2.2.
     #[must_use]
     pub const fn is_new(&self) -> bool {
         self.text.is_some() || self.names_tokens() || self.has_long_masks
@@ -267,7 +267,7 @@ impl Constraint {
         self.grammar == stored::GRAMMAR
     }
 
-    /// Returns the constraint that release 0.2.0 applies to the same request, if it applies one.
+    /// Returns the constraint that grammar 1 applies to the same request, if it applies one.
     #[must_use]
     pub fn released(&self) -> Option<Self> {
         if self.is_released() {

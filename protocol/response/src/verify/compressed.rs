@@ -16,8 +16,7 @@ use serde_json::Value;
 pub const KEY_LIST_FILE: &str = "keys.obkl";
 /// A list has 40 bytes for each of at most 43 classes.
 const MAX_KEY_LIST_BYTES: u64 = 4 << 10;
-/// The parameters that ask for a compressed proof. An earlier server ignores the last, and the others
-/// keep it from taking the client for one of release 0.2.0.
+/// The parameters that ask for a compressed proof of the conversation, under grammar 2.
 pub(super) const COMPRESSED_PROOF: &str = "scope=conversation&grammar=2&form=compressed";
 /// The reason why a compressed proof is of no use.
 pub(super) const NO_KEY: &str = "this verifier has no key for the model's compressed proofs: give \

@@ -328,7 +328,7 @@ impl<'a> Collector<'a> {
             "answering" | "queued" | "proving" => {
                 // One pause per round, in case the server responds without waiting.
                 let delay_s = self.missing.is_empty().into();
-                // Earlier releases have only a percentage.
+                // A status without `progress` may have `percent`.
                 let progress = state["progress"].as_f64().or(state["percent"].as_f64());
                 let progress = progress.unwrap_or_default() as u64;
                 self.missing.push(Download {

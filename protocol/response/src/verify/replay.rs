@@ -124,7 +124,7 @@ pub(super) struct Replay<'a> {
     pub declined_sampling: bool,
     /// The parameters that even a server that declines nothing would ignore.
     unobeyable: Vec<String>,
-    /// Whether the request is read with the top-k that earlier releases implied.
+    /// Whether the request is read with the smaller implied top-k that a stored answer may have.
     has_earlier_top_k: bool,
 }
 
@@ -133,7 +133,7 @@ fn refused(error: RequestError) -> ResponseError {
 }
 
 impl<'a> Replay<'a> {
-    /// Checks a response under grammar 2, and else as release 0.2.0 would have answered.
+    /// Checks a response under grammar 2, and else under grammar 1, which a stored response may follow.
     pub(crate) fn check_in(
         exchange: &'a Exchange,
         model: &'a ProvedModel,
@@ -163,8 +163,8 @@ impl<'a> Replay<'a> {
             return Err(error);
         };
         let prompts = model.encode(&request, dialect, exchange.created)?;
-        // A client that asks for the proof of release 0.2.0 gets grammar 1 at every level. But the
-        // prompt is that of the level, if it is known.
+        // A stored proof may follow grammar 1 at every level. But the prompt is that of the level, if
+        // it is known.
         if request.has_known_level()
             && request.level.has_grammar_2()
             && !current.has_prompts(&prompts)

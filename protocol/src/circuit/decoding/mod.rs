@@ -59,7 +59,7 @@ pub enum DecodingError {
     /// The model's proofs cannot state this decoding.
     #[error(transparent)]
     Model(ListsError),
-    /// The encoding is of a later release.
+    /// The encoding has an unknown version.
     #[error("the decoding has version {0}, which this release cannot read: use a newer one")]
     Version(u32),
     /// The encoding is cut off or not canonical.
@@ -227,8 +227,7 @@ impl Decoding {
         self.options().next().is_none() && self.biases.is_empty()
     }
 
-    /// Returns whether there is a min-p, a penalty or a bias. Verifiers before release 0.2.2
-    /// reject such an answer.
+    /// Returns whether there is a min-p, a penalty or a bias.
     #[must_use]
     pub fn is_adjusted(&self) -> bool {
         self.options().any(|(option, _)| !option.is_released()) || !self.biases.is_empty()

@@ -94,7 +94,7 @@ impl DecodingOption {
         matches!(self, Self::TopK | Self::TopP | Self::MinP)
     }
 
-    /// Returns whether verifiers before release 0.2.2 know the option.
+    /// Returns whether the option is top-k or top-p.
     #[must_use]
     pub const fn is_released(self) -> bool {
         matches!(self, Self::TopK | Self::TopP)

@@ -26,7 +26,7 @@ impl Decoding {
     /// Reads what [`Self::to_words`] wrote.
     ///
     /// # Errors
-    /// The words are of a later release, are not canonical, or have a value that is out of range.
+    /// The words have an unknown version, are not canonical, or have a value that is out of range.
     pub fn from_words(words: &[u32]) -> Result<Self, DecodingError> {
         let mut pairs = words.as_chunks().0.iter().copied();
         let mut next = || pairs.next().ok_or(DecodingError::Malformed);

@@ -5,8 +5,7 @@
 
 use super::Descriptor;
 
-/// The optional sections of a descriptor. The default has none, and is encoded in the format of
-/// earlier releases.
+/// The optional sections of a descriptor. The default has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sections {
     one_witness: bool,

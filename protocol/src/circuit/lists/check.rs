@@ -101,7 +101,7 @@ pub(crate) fn check_registration(
     if model.tables.is_some() {
         return Err(ListsError::Contract);
     }
-    // The verifiers of earlier formats would hold four bytes for each masked or bounded logit.
+    // Without layer groups, the verifier would hold four bytes for each masked or bounded logit.
     if needs_format_4 && model.groups().count() < 2 {
         return Err(ListsError::NoGroups);
     }

@@ -17,7 +17,7 @@ const MASKED_FORMAT: u32 = 2;
 /// The number of the encoding in which masks cover only some runs of a completion's tokens.
 const RUNS_FORMAT: u32 = 3;
 /// The number of the encoding that adds bounded rows, masks beside log-probabilities, and larger
-/// limits. Verifiers before release 0.2.2 reject it.
+/// limits.
 pub(crate) const DECODING_FORMAT: u32 = 4;
 /// The number of the encoding in which bounded rows may have [growing](Truncation::grows) lists. It
 /// has the layout of [`DECODING_FORMAT`].

@@ -5,15 +5,15 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Maximum number of tokens that have a mask in a proof for verifiers before release 0.2.2.
+/// Maximum number of tokens that have a mask in a response of a level before 0.2.2.
 pub const MAX_MASKED_TOKENS: usize = 1024;
 /// Maximum number of tokens that have a mask in any proof, which is all that it may generate. Its
 /// verifier holds a bit for each of their logits.
 pub const MAX_LONG_MASKED_TOKENS: usize = 4096;
 /// Maximum number of logits of a model whose proofs have masks, for the same reason.
 pub const MAX_MASKED_LOGITS: usize = 1 << 19;
-/// The output values that provers spend on masks for verifiers before release 0.2.2, which count
-/// them to see where an answer must end.
+/// The output values that masks may take in a response of a level before 0.2.2. Its verifier counts
+/// them to see where the answer must end.
 pub const MAX_MASK_VALUES: usize = 120_000;
 /// The output values that provers spend on masks otherwise. The other half of a statement's values
 /// holds the most candidates and log-probabilities for every token.

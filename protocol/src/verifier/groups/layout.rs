@@ -27,7 +27,8 @@ const MAX_SPAN_WEIGHTS: u64 = 1 << 27;
 /// The most tiles in a span of several layers. Each costs the verifier a field element.
 const MAX_SPAN_TILES: u64 = 1 << 20;
 
-/// The groups of one proof. A proof of an earlier format has one, in which every segment is a span.
+/// The groups of one proof. The proof of a model without layer groups has one, in which every segment
+/// is a span.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProofLayout {
     groups: Vec<Group>,

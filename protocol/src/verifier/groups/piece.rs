@@ -101,7 +101,7 @@ pub struct GroupProof {
     pub boundaries: Vec<Vec<QM31>>,
     /// The proof of each span.
     pub spans: Vec<SpanProof>,
-    /// The opening of all spans. Only an earlier format may have none.
+    /// The opening of all spans. Only a model without layer groups may have none.
     pub opening: Option<CombinedProof>,
 }
 

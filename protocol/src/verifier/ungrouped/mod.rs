@@ -31,7 +31,7 @@ pub use sequential::{check_sequential, next_start};
 pub use single_group::verify_aggregated;
 pub use soundness::budget;
 
-/// The items that were released in [`proof`](super::proof).
+/// The items that [`proof`](super::proof) exports from this module.
 pub(super) mod released {
     pub use super::encoding::{read_segment, write_segment};
     pub use super::mode::{MODE_AGGREGATED, MODE_FORKED, MODE_SEQUENTIAL};

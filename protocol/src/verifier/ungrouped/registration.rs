@@ -1,4 +1,4 @@
-//! Builds and recognises the registrations of earlier formats.
+//! Builds and recognises the registrations of models without layer groups.
 
 use super::mode::Mode;
 use crate::PROTOCOL_VERSION;

@@ -1,5 +1,5 @@
-//! Tells the decoders that release 0.2.1 accepted from later ones. Their ids are published, so they
-//! keep that release's defaults, and only later families get better ones.
+//! Tells the decoder families whose model ids are published from new ones. The former keep their
+//! defaults, so that those ids stay reproducible, and only new families get better ones.
 //!
 //! Never add to these lists: a family that is missing from them is new, which is right for any that
 //! is added.
@@ -56,8 +56,7 @@ const MULTIMODAL_MODELS: [&str; 11] = [
     "smolvlm",
 ];
 
-/// Returns whether `folder` has the configuration of a decoder whose family was added after release
-/// 0.2.1.
+/// Returns whether `folder` has the configuration of a decoder whose family is not in these lists.
 #[must_use]
 pub fn is_new_family(folder: &Path) -> bool {
     let Ok(outer) = Fields::read(&folder.join("config.json")) else {

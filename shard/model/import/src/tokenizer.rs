@@ -219,7 +219,7 @@ impl TextTokenizer {
             .map(|(name, bytes)| (*name, bytes.as_slice()))
     }
 
-    /// Returns this tokenizer with the files that releases before 0.2.2 stored, if those lack its end
+    /// Returns this tokenizer with the files of an uncorrected registration, if those lack its end
     /// token or the template of `chat_template.json`. It gives the same token ids.
     #[must_use]
     pub fn uncorrected(&self) -> Option<Self> {

@@ -44,7 +44,7 @@ pub(super) trait Session: Send {
     ) -> Result<Vec<u32>, InferError>;
 }
 
-/// This released type has no variant for a decoding. [`Decoding::check`] gives the exact reason.
+/// [`InferError`] has no variant for a decoding. [`Decoding::check`] gives the exact reason.
 impl From<DecodingError> for InferError {
     fn from(error: DecodingError) -> Self {
         match error {

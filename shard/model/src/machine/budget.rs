@@ -103,8 +103,8 @@ impl MemoryBudget {
         self.bytes / 6
     }
 
-    /// Returns the budget for the trees of waiting layer groups, or for the committed segments of an
-    /// earlier format.
+    /// Returns the budget for the trees of waiting layer groups, or for the committed segments of a
+    /// model without layer groups.
     #[must_use]
     pub const fn committed_bytes(self) -> usize {
         self.bytes / 6

@@ -295,8 +295,8 @@ impl Plan {
         TensorStore::from_encoded_source(source, files, &self.encoding)
     }
 
-    /// Reads the settings of generation as releases before 0.2.2 did: without suppressed tokens, the
-    /// tokenizer's end token and `chat_template.json`.
+    /// Reads the settings of generation as an uncorrected registration has them: without suppressed
+    /// tokens, the tokenizer's end token and `chat_template.json`.
     #[must_use]
     pub fn uncorrected(mut self) -> Self {
         self.suppressed_tokens.clear();
@@ -314,7 +314,8 @@ impl Plan {
         }
     }
 
-    /// Returns whether the model's family was added after release 0.2.1, and so has other defaults.
+    /// Returns whether the model's family is new, as `released_families.rs` defines it, and so has
+    /// other defaults.
     #[must_use]
     pub const fn is_new_family(&self) -> bool {
         self.is_new_family

@@ -478,8 +478,7 @@ pub fn select<'a>(
     }
 }
 
-/// Like [`select`], for scoring. Local weights take precedence over [`GenerateOn`], because the
-/// clusters of earlier releases generate but do not score.
+/// Like [`select`], for scoring. Local weights take precedence over [`GenerateOn`].
 pub(crate) fn select_for_scoring<'a>(
     remote: Option<&'a ClusterClient>,
     model: &ModelFolder,

@@ -15,7 +15,7 @@ pub struct Defaults {
     /// The defaults that determine a model's id.
     #[cfg(feature = "prover")]
     pub recipe: Recipe,
-    /// The later release that kept the ids of `release`, unless that misread a model.
+    /// The version of the correction, if these defaults correct those of `release`.
     pub(super) revision: Option<&'static str>,
     /// Whether registration obeys suppressed tokens, the tokenizer's end token and
     /// `chat_template.json`. This changes the id of a model that has any of them, and no other.
@@ -69,8 +69,7 @@ pub(crate) fn recipes() -> impl Iterator<Item = &'static Defaults> {
     RELEASES.iter().rev().chain(&REVISIONS[..1])
 }
 
-/// Returns the version number of a [`Defaults::release`]. The releases before 0.2.0 all called
-/// themselves 0.1.0, so files name them by their commits.
+/// Returns the version number of a [`Defaults::release`]. Stored files name two releases by their commits.
 pub fn version_of(release: &str) -> &str {
     match release {
         "4107a5c" => "0.1.1",

@@ -42,8 +42,7 @@ const GRANT_BYTES: usize = 2 * size_of::<Digest>();
 /// Maximum number of token ids, as in a proof header: every row (a token that the model reads) has
 /// one id, and every sequence, which has at least one row, predicts one more.
 const MAX_IDS: usize = MAX_LONG_TOKENS + MAX_SEQUENCES;
-/// The word that separates a job's token ids from its token lists. No vocabulary has this id, so
-/// earlier releases refuse such a job.
+/// The word that separates a job's token ids from its token lists. No vocabulary has this id.
 const LISTS_MARKER: u32 = u32::MAX - 1;
 /// Maximum number of words in [`JobSpec::ids`]. A value of the token lists takes two.
 const MAX_WORDS: usize = MAX_IDS + 1 + 2 * MAX_OUTPUT_VALUES;
@@ -94,8 +93,8 @@ pub struct Permit {
     /// The keys that neighbouring segments share. They also authenticate the number, the job and
     /// the hidden tokens as the registrar's.
     pub shared: SharedKeys,
-    /// One grant per segment. Permits from earlier releases have none: nodes then receive the whole
-    /// permit, and need the model's secret.
+    /// One grant per segment. If a permit has none, nodes receive the whole permit, and need the
+    /// model's secret.
     pub grants: Vec<Grant>,
 }
 

@@ -1,6 +1,6 @@
-//! Decides whether a registration obeys the settings of generation that releases before 0.2.2
-//! missed: suppressed tokens, the tokenizer's end token, and `chat_template.json`. A model with any
-//! of them has two ids, and the earlier one must stay reproducible.
+//! Decides whether a registration obeys three settings of generation: suppressed tokens, the
+//! tokenizer's end token, and `chat_template.json`. A model with any of them has two ids. A stored
+//! proof may name the uncorrected one, so that must stay reproducible.
 
 use super::{Attention, Basis, Precision, RegisterOptions, is_integer_model};
 use crate::host::Host;

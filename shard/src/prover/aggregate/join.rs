@@ -3,7 +3,7 @@
 //! here, and checks each against that span's own claim, so that a faulty device is noticed.
 //!
 //! Each step of the parent module has a type of its own, and `2^h` is the length of a committed row.
-//! Earlier formats spread the segments over machines, which is why errors speak of senders.
+//! The segments of a model without layer groups may be on several machines, so errors speak of senders.
 //!
 //! An oracle's folded row is a linear combination of its committed rows. The joint sumcheck ends at
 //! the joint point ζ (`zeta`). The combined row is a weighted sum of all folded rows, and a share

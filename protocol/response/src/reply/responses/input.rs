@@ -77,7 +77,7 @@ pub fn to_chat_request(
     let instructions: Option<String> = fields.take("instructions", "a text")?;
     let mut history = History {
         lookup,
-        // Earlier releases accept any tools that they do not read, and keep the names of calls.
+        // With `tool_choice: none`, the tools are not read, so calls keep their names.
         names: match settings["tool_choice"].as_str() {
             Some("none") => ToolNames::default(),
             _ => ToolNames::of(&settings["tools"]),

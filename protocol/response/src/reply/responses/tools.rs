@@ -68,8 +68,8 @@ impl ToolNames {
         self.0.insert(qualified(namespace, name), item);
     }
 
-    /// Returns the name of the function that a call's item names. Earlier releases do not read its
-    /// namespace, so that counts only in a request which they refuse.
+    /// Returns the name of the function that a call's item names. Its namespace counts only if the
+    /// request has custom or namespaced tools.
     pub(crate) fn chat_name(&self, namespace: &Value, name: &str) -> String {
         if self.0.is_empty() {
             return name.to_owned();

@@ -1,4 +1,4 @@
-//! Finds what releases before 0.2.2 missed in a decoder's files: an end token that only the tokenizer
+//! Finds two settings that a decoder's stored files may lack: an end token that only the tokenizer
 //! names, and a chat template that is only in `chat_template.json`. Both are written into the stored
 //! files that every verifier reads, and only if they are missing there, so that other ids stay.
 

@@ -54,7 +54,7 @@ impl FloatModel<'_> {
     }
 
     /// Returns whether the down projection is scaled to the check's tighter bound, by blocks of
-    /// channels. Models that earlier releases can register keep the looser one, and their ids.
+    /// channels. The other models use the looser one, on which their ids depend.
     pub(super) fn bounds_by_block(&self, config: &DecoderSpec) -> bool {
         config.gated
             && config.experts().is_none()

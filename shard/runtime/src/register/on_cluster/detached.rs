@@ -79,7 +79,7 @@ pub fn detach(
 /// Runs a detached registration on the leader that `leader` names. This blocks.
 ///
 /// # Errors
-/// As [`register_on_cluster`], or a later release has written the specification.
+/// As [`register_on_cluster`], or the specification cannot be read.
 pub fn run_detached(
     host: &dyn Host,
     home: &HomeFolder,
