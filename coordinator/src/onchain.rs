@@ -94,7 +94,7 @@ impl Submitter {
         })
     }
 
-    /// Agrees that a cluster from before version 0.2.0 pays for published models too.
+    /// Agrees to pay for published models too, in a cluster whose stored record of deliveries excludes them.
     #[must_use]
     pub fn confirm_published(self, confirms_published: bool) -> Self {
         Self {

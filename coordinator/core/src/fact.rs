@@ -11,8 +11,8 @@ use crate::types::{JobId, Needs, NodeId, Work};
 /// machine, which is defined by the time that it takes for the calibration job.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CostEstimates {
-    /// For each item in ascending order, its cost in reference core-microseconds. The last field is
-    /// 0; earlier releases stored the smallest peak memory there.
+    /// For each item in ascending order, its cost in reference core-microseconds. The last field is written
+    /// as 0, but a stored entry may have the smallest peak memory there.
     pub costs: Vec<(Work, u64, u64)>,
     /// For each kind of work in ascending order, the third quartile of its duration in reference
     /// milliseconds.

@@ -9,7 +9,7 @@ use obelysk_net::engine::estimate::ItemEstimates;
 
 use crate::types::{JobId, Work};
 
-/// The estimates of each job's groups. A job of an earlier format has none.
+/// The estimates of each job's groups. A job of a model without layer groups has none.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct JobEstimates(pub(crate) BTreeMap<JobId, Vec<ItemEstimates>>);
 

@@ -32,7 +32,7 @@ impl State {
             return;
         };
         let bound_challenge = self.tickets.get(&ticket);
-        // A log written by an earlier release has no binding, only the job's challenge.
+        // A stored log may lack the binding, and have only the job's challenge.
         if bound_challenge
             .or(job.challenge().map(|challenge| challenge.blob))
             .is_some_and(|first| first != challenge_blob)

@@ -275,7 +275,7 @@ async fn proofs(
     Extension(caller): CallerExtension,
     query: Result<Query<ProofQuery>, QueryRejection>,
 ) -> HandlerResult {
-    // No release refused a list for its query.
+    // A malformed query is treated like an empty one.
     let wanted = query.map_or(Variant::Released, |query| query.variant());
     let proofs = &service.recorder.proofs;
     service.recorder.catch_up().await;

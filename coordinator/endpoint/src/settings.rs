@@ -13,7 +13,7 @@ use std::str::FromStr;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EndpointSettings {
-    /// The settings of release 0.1.1.
+    /// The basic settings, which are in the same table of the file as the others.
     pub config: EndpointConfig,
     /// The models whose weights the operator declares public.
     pub public_models: Vec<String>,

@@ -9,8 +9,8 @@ use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
 use obelysk_protocol::verifier::registered::Registered;
 use std::fmt;
 
-/// The default of `max_tokens` and `batch_tokens` in earlier releases, whose settings files state it.
-/// No default is lower.
+/// The value of `max_tokens` and `batch_tokens` that a stored settings file may state as their default. No
+/// default is lower.
 pub const EARLIER_DEFAULT_TOKENS: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -27,8 +27,7 @@ const RETENTION_S: u64 = 7 * 86_400;
 const MAX_TTL_S: u64 = 3650 * 86_400;
 /// A spent or revoked token expires within a month, so that long-lived ones do not accumulate.
 const MAX_UNUSABLE_TTL_S: u64 = 31 * 86_400;
-/// The `uses` of a token that admits any number of machines. Earlier releases count down from it,
-/// so they accept such a token too.
+/// The `uses` of a token that admits any number of machines.
 pub const UNLIMITED_USES: u32 = u32::MAX;
 
 /// The reason that a peer is not admitted or its request is refused.
@@ -528,7 +527,7 @@ impl Registry {
             });
         }
         if record.is_unlimited() {
-            // A leader of an earlier release may have recorded some.
+            // A stored record may list machines, which an unlimited token does not need.
             record.used_by.clear();
         } else if !already_used {
             record.used_by.push(applicant.machine);

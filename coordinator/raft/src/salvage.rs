@@ -23,7 +23,7 @@ pub struct Salvaged {
 /// member did not know to be committed, because the leader may have acknowledged them.
 ///
 /// # Errors
-/// The cause, if the log is empty, damaged, in use, or from a later release.
+/// The cause, if the log is empty, damaged, in use, or of an unknown format.
 pub fn replay(
     folder: &Path,
     key: &[u8; 32],

@@ -12,8 +12,8 @@ use obelysk_protocol::circuit::lists::MAX_OUTPUT_VALUES;
 use crate::accounts::{Counts, Owner, Slot};
 use crate::limits::REQUEST_TIMEOUT;
 
-/// Maximum size of a specification: the longest token lists, and the limit of earlier releases for
-/// everything else.
+/// Maximum size of a specification: the longest token lists, and [`MAX_SMALL_SPEC_BYTES`] for everything
+/// else.
 const MAX_SPEC_BYTES: u64 = 17 << 20;
 const _: () = assert!(MAX_SPEC_BYTES == 8 * MAX_OUTPUT_VALUES as u64 + MAX_SMALL_SPEC_BYTES);
 /// Number of large specifications in memory at a time, which is at most 272 MiB.

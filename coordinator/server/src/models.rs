@@ -154,7 +154,6 @@ pub(super) enum PublishError {
 }
 
 /// Encodes one line per model: its id, the digest and length of its manifest, and its names.
-/// Earlier releases read at most the first name.
 fn encode_document(manifest_refs: &ManifestRefs, names: &Names) -> Vec<u8> {
     let line = |(model, manifest_ref): (&[u8; 32], &BlobRef)| {
         let names = names.get(model).into_iter().flatten();
@@ -173,8 +172,8 @@ fn encode_document(manifest_refs: &ManifestRefs, names: &Names) -> Vec<u8> {
         .into_bytes()
 }
 
-/// Decodes the manifest references in the output of [`encode_document`]. Unrecognised lines are
-/// skipped, because a later release may write other kinds.
+/// Decodes the manifest references in the output of [`encode_document`]. Other lines, such as the one that
+/// points to the journal, are skipped.
 fn decode_manifest_refs(bytes: &[u8]) -> ManifestRefs {
     let entry = |line: &str| {
         let mut fields = line.split(' ');
@@ -213,8 +212,7 @@ fn decode_names(bytes: &[u8]) -> Names {
         .collect()
 }
 
-/// Prefix of the line that points to the journal of unfinished registrations. Earlier releases
-/// ignore that line.
+/// Prefix of the line that points to the journal of unfinished registrations.
 const JOURNAL_LINE_PREFIX: &str = "tasks ";
 
 fn task_journal(ledger: &SharedLedger) -> Option<BlobRef> {

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 
 use crate::state::CoordinatorState;
 
-/// A kind of record. A later release may add keys to its JSON.
+/// A kind of record, which is stored as JSON.
 pub(crate) trait Record: Serialize + DeserializeOwned {
     /// The prefix of its keys in the ledger, such as `jobs-1`. A changed meaning needs a new one.
     const TABLE: &'static str;

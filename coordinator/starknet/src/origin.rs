@@ -19,7 +19,7 @@ use starknet_rust_core::types::BlockId;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-/// Verifier classes of earlier releases, whose deployed contracts are still trusted.
+/// Superseded verifier classes, whose deployed contracts are still trusted.
 const EARLIER_VERIFIERS: [Felt; 3] = [
     PREVIOUS_VERIFIER,
     Felt::from_hex_unchecked("0x15a7ed2f9fec26111de4b31fd5dc81f7342a0338a8af7cb5652c47c19b81c48"),

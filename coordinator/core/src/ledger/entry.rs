@@ -190,7 +190,7 @@ const SIZED: u8 = 10;
 const MEASURED: u8 = 11;
 const LEARNED: u8 = 12;
 const BOUND: u8 = 13;
-/// Since log format 2. These entries are no [`Entry`], whose variants are released.
+/// The tag of an entry of records, which needs log format 2. The module `records` decodes it, not [`Entry`].
 pub(super) const RECORDS: u8 = 14;
 /// Maximum number of work items of a model: one per segment and kind of work.
 const MAX_ITEMS: usize = MAX_SEGMENTS as usize * WorkKind::EVERY.len();

@@ -99,7 +99,7 @@ pub struct AssessedAnswer {
     has_unconfirmed_schema: bool,
     /// Whether it has a bias, a penalty or a min-p that no client has confirmed.
     has_unconfirmed_decoding: bool,
-    /// Whether its masks are those of release 0.2.0.
+    /// Whether its masks are those of grammar 1.
     has_grammar_1: bool,
     /// Whether a receipt shows that it ends at the request's limit or stop sequence.
     has_requested_end: bool,

@@ -23,7 +23,7 @@ pub enum AnswerError {
     /// The body is not valid JSON of the expected form.
     #[error("its logged text and token ids are malformed")]
     MalformedBody,
-    /// The line was written by a later release.
+    /// The line has an unknown format version.
     #[error("its log entry has version {0}, which this release cannot check")]
     Version(u8),
     /// The line announces a seed derivation that the body does not have.

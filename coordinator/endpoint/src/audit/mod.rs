@@ -43,7 +43,7 @@ pub use texts::{AuditedModel, DecodedText};
 
 /// Format identifier of reports.
 const FORMAT: &str = "obelysk.audit/1";
-/// Format identifier of reports with encrypted texts and proofs, which older releases cannot read.
+/// Format identifier of reports with encrypted texts and proofs.
 const ENCRYPTED_FORMAT: &str = "obelysk.audit/2";
 /// The same two formats, for a sample of the answers that have receipts.
 const RECEIPTS_FORMAT: &str = "obelysk.audit/3";
@@ -168,7 +168,7 @@ pub enum Gap {
     Proof,
     /// The auditor did not supply the model with this id.
     Model(String),
-    /// The embedding vector is not in the log, because earlier releases did not record it.
+    /// The stored log entry of an embedding lacks its vector.
     Vector,
 }
 

@@ -40,7 +40,7 @@ pub(super) enum PromptDate {
 /// The choices that the operator had in an entry that matches its receipt.
 pub(super) struct Choices {
     pub date: PromptDate,
-    /// The warning for an entry that fits the client's request only as an earlier release reads it.
+    /// The warning for an entry that fits the client's request only as an `EarlierPrompt`.
     pub dialect_warning: Option<&'static str>,
     /// Whether the answer has as many tokens as the request allows.
     pub has_requested_length: bool,
@@ -163,9 +163,9 @@ pub(super) fn compare(
 /// One way in which a server may have read a request.
 struct Reading {
     dialect: Dialect,
-    /// Whether the entry's prompt is the request's only as an earlier release reads it.
+    /// Whether the entry's prompt fits the request only as an `EarlierPrompt`.
     has_earlier_prompt: bool,
-    /// Whether the answer is constrained as by release 0.2.0.
+    /// Whether the answer is constrained by the rules of grammar 1.
     is_released: bool,
 }
 
@@ -183,7 +183,7 @@ impl Reading {
             line, body, model, ..
         } = *entry;
         let mut prompt = request.answer_prompts().nth(index)?.0.clone();
-        // Every earlier release makes the model skip its reasoning before JSON.
+        // A stored entry's prompt may make the model skip its reasoning before JSON.
         if self.has_earlier_prompt {
             prompt.skip_reasoning();
         } else if (self.is_released || !self.dialect.separates_reasoning())
@@ -196,7 +196,7 @@ impl Reading {
         let mut request = request.clone();
         if self.is_released {
             request = request.released()?;
-            // The server must not give a request that names a later level the grammar of 0.2.0.
+            // The server must not use grammar 1 for a request whose level has grammar 2.
             let is_constrained = entry.constraint.is_some();
             if is_constrained && request.has_known_level() && request.level.has_grammar_2() {
                 return None;

@@ -108,7 +108,8 @@ impl CheckedEntry<'_> {
         requested.first_difference(&self.decoding).or(ends)
     }
 
-    /// Whether the entry may be of an earlier release, at which the request implies a smaller top-k.
+    /// Whether the request implies a top-k, and the stored entry may have the smaller one of lists that
+    /// cannot grow.
     fn has_earlier_top_k(&self, request: &Request) -> bool {
         request.decoding.parameters.has_implied_top_k() && !self.decoding.has_growing_lists()
     }

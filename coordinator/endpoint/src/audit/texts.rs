@@ -159,12 +159,12 @@ pub(super) enum CompletionMatch {
     Differs,
 }
 
-/// A chat as an earlier release reads it.
+/// A chat as a stored log entry may have it: read in another dialect, or with its reasoning skipped.
 pub(super) struct EarlierPrompt {
     pub prompt: Prompt,
-    /// The warning of that release's dialect.
+    /// The warning about that reading.
     pub warning: &'static str,
-    /// Whether that release makes the model skip its reasoning before JSON.
+    /// Whether that reading makes the model skip its reasoning before JSON.
     pub skips_reasoning: bool,
 }
 
@@ -316,8 +316,8 @@ impl AuditedModel {
             != self.encode(request_prompt, 1_700_000_000)
     }
 
-    /// Returns the chat `original` as an earlier release reads it, if only that gives the prompt
-    /// tokens of a log entry.
+    /// Returns the chat `original` in another dialect or with its reasoning skipped, if only that gives the
+    /// prompt tokens of a log entry.
     pub(super) fn earlier_prompt(
         &self,
         original: &Value,

@@ -2,7 +2,7 @@
 //! pays for each prompt once, and for nothing if it fails.
 //!
 //! The whole bill is on its last line, so a request that is logged only in part costs nothing. It is an
-//! optional key with a format number of its own, so released auditors still read the line.
+//! optional key with a format number of its own, so it does not affect the line's version.
 
 use super::{Answer, Line, Record};
 use serde::{Deserialize, Serialize};

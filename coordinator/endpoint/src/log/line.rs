@@ -154,7 +154,7 @@ pub struct Body {
     /// Token ids of prompt and completion.
     pub ids: Vec<u32>,
     /// For an embedding: the integer sums from which the vector is computed, and which its proof
-    /// states. Absent in logs written by earlier releases.
+    /// states. A stored log may lack this key.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sums: Vec<i64>,
     /// The prompt or messages, as received.

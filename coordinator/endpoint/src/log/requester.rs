@@ -1,7 +1,6 @@
 //! Stores an answer's [`Requester`] in its body, so that a restart changes no answer's scope.
 //!
-//! It is an optional key with a format number of its own. So the line's version stays, and released
-//! auditors still read the entry.
+//! It is an optional key with a format number of its own, so it does not affect the line's version.
 
 use super::{Answer, Body, Line};
 use crate::id::in_hex;

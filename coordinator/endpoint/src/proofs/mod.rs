@@ -1,9 +1,9 @@
 //! Tracks the proofs of every answer: queued, in progress, proved, failed or expired.
 //!
-//! An answer gets its proof id before its first token. That id names up to four proofs: a continued
-//! one for clients that keep checkpoints, the one that other current verifiers prefer, the one that
-//! released verifiers accept, and a compressed one. Proofs that are unfinished at shutdown are made
-//! after the restart, from the answers in the log and the recorded outcomes.
+//! An answer gets its proof id before its first token. That id names up to four proofs: a continued one for
+//! clients that keep checkpoints, the one that other verifiers prefer, the answer's own proof under grammar 1
+//! (`Variant::Released`, the "released proof"), and a compressed one. Proofs that are unfinished at shutdown
+//! are made after the restart, from the answers in the log and the recorded outcomes.
 
 mod archive;
 mod backlog;

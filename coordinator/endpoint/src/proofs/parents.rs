@@ -181,8 +181,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Removes the anonymous proofs that may have an ancestor with another text. Release 0.2.2 let
-    /// them continue any proof of their API key.
+    /// Removes the anonymous proofs that may have an ancestor with another text. A stored anonymous proof may
+    /// continue any proof of its API key.
     fn without_mixed_chains(&self, mut candidates: VecDeque<Candidate>) -> VecDeque<Candidate> {
         let mut by_depth: Vec<(&Lineage, &Candidate)> = (candidates.iter())
             .filter_map(|candidate| Some((self.lineage(candidate.parent.id)?, candidate)))

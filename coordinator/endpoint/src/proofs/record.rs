@@ -19,7 +19,7 @@ pub(crate) const ERASED: &str = "its text was erased";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Variant {
-    /// The answer's own proof, as release 0.2.0 makes it.
+    /// The answer's own proof, with any constraint under grammar 1.
     Released,
     /// The proof of its conversation, or its own under the logged grammar.
     Preferred,

@@ -158,7 +158,7 @@ impl SharedState {
             process: marker.and_then(|it| it.process),
         };
         marker.save(folder)?;
-        // Without its key, the folder cannot be extended apart from the others, even by an earlier release.
+        // Without its key, the folder cannot be extended apart from the others.
         match std::fs::remove_file(folder.join(LOG_FOLDER).join(SIGNING_KEY_FILE)) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             outcome => outcome?,

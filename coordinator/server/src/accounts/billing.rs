@@ -65,8 +65,8 @@ impl Record for DailyUsage {
     const TABLE: &'static str = "usage-1";
 }
 
-/// Returns whether a job that failed for this reason was cancelled. The released log has only the
-/// reason's text, which has begun like this in every release.
+/// Returns whether a job that failed for this reason was cancelled. The ledger stores only the reason's text,
+/// so this prefix must not change.
 #[must_use]
 pub fn is_cancellation(reason: &str) -> bool {
     reason.starts_with("the job was cancelled")

@@ -33,8 +33,8 @@ pub trait Destination: Send + Sync + 'static {
         Err(format!("{} does not accept this model", self.name()))
     }
 
-    /// Returns whether the operator has agreed to pay for the proofs of published models. Only a
-    /// cluster that sent proofs before version 0.2.0 asks, and it records the agreement.
+    /// Returns whether the operator has agreed to pay for the proofs of published models. Only a cluster
+    /// whose stored record of deliveries excludes them asks, and it records the agreement.
     fn confirms_published(&self) -> bool {
         false
     }

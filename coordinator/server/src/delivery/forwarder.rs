@@ -36,7 +36,7 @@ const MAX_CHECKPOINT_BYTES: usize = 4 << 20;
 /// Number of proofs that are prepared ahead of the one that is being sent.
 const MAX_PREPARED: usize = 3;
 
-/// The reason why a cluster from before version 0.2.0 skips the proofs of a published model.
+/// The reason why a published model's proofs are skipped, if the stored record of deliveries excludes them.
 const NOT_CONFIRMED: &str = "this cluster is from before version 0.2.0, and still pays only for \
                              models that are registered on the coordinator; to pay for pushed \
                              poseidon252 models too, start the coordinators once with \

@@ -29,8 +29,7 @@ pub(crate) struct Deliveries {
 }
 
 impl Deliveries {
-    /// Reads the committed record. Unrecognised lines are skipped, because a later release may
-    /// write other kinds.
+    /// Reads the committed record. Unrecognised lines are skipped.
     pub(crate) fn read(ledger: &SharedLedger) -> Self {
         let bytes = ledger.lock().document(Document::Deliveries);
         Self::decode(bytes.as_deref().map_or(&[][..], Vec::as_slice))
@@ -158,7 +157,7 @@ mod tests {
         };
         assert_eq!(Deliveries::decode(&deliveries.encode()), deliveries);
         assert_eq!(Deliveries::decode(b""), Deliveries::default());
-        // The format of earlier releases, which recorded no models.
+        // A stored record may list no models.
         let old_format_text = format!(
             "to 77 contract 0x5 on devnet\ndone {} verified: key 0x1\nnever {} it reverted\n",
             Id([1; 32]),

@@ -166,7 +166,7 @@ fn credentials(shared: &Shared, view: &View) -> Vec<CredentialLoad> {
         loads.insert(owner, new_load(owner, month));
     }
     for job in &view.jobs {
-        // A job that an earlier release accepted has no owner.
+        // A stored job may have no owner.
         let owner = shared
             .accounts
             .owner_of(job.job)

@@ -1,4 +1,4 @@
-//! Defines the messages of the overview service. Later releases may add keys, so all have defaults.
+//! Defines the messages of the overview service. All keys have defaults.
 
 use std::collections::BTreeMap;
 

@@ -166,7 +166,7 @@ pub(crate) async fn promote_learners(shared: Weak<Shared>) {
         let blobs = shared.blobs.clone();
         drop(shared);
         let membership = raft.membership().get();
-        // A leader of release 0.2.0 or earlier left the vote of a replaced member in place.
+        // A stored membership may still have the vote of a replaced member.
         for voter in &membership.voters {
             remove_former_selves(&raft, voter).await;
         }

@@ -19,7 +19,7 @@ pub(crate) struct Offer {
     pub(crate) gpus: u16,
     /// Whether the node has opened a stage stream, without which it cannot generate.
     pub(crate) has_stages: bool,
-    /// `None` until the first report. Release 0.2.0 and earlier send none.
+    /// `None` until the first report.
     pub(crate) report: Option<NodeReport>,
 }
 

@@ -39,7 +39,7 @@ struct Signals {
     /// so that short requests count too.
     requests: BTreeMap<Id<32>, usize>,
     autoscaler_seen_at: Option<Instant>,
-    /// The autoscaler's latest report. Those before release 0.2.2 send none.
+    /// The autoscaler's latest report, if it has sent one.
     autoscaler: Option<AutoscalerReport>,
 }
 

@@ -202,7 +202,8 @@ impl Leader {
             && (assessment.nodes.iter()).all(|node| assessment.is_permanent(node));
         let is_new_term = self.has_predecessor && inventory.view.now_ms < RECONNECT_MS;
         let expects_nodes = is_node_joining || awaits_machine || is_new_term;
-        // Earlier releases recorded no local models, but did record the costs of those they proved.
+        // A stored ledger may lack the record of a local model, but it has the costs of those that were
+        // proved.
         let was_proved = |id: &Id<32>| {
             shared
                 .ledger

@@ -24,7 +24,7 @@ const AMOUNTS: [&str; 8] = [
     "gpu_seconds",
 ];
 
-/// The names of the amounts that CSV and the table have only by model, so that their released columns stay.
+/// The names of the amounts that CSV and the table have only by model.
 const FURTHER_AMOUNTS: [&str; 3] = ["compressed_jobs", "compressed_tokens", "fee_strk"];
 
 /// A model's id and name. Usage from before bills named models has neither.

@@ -1,5 +1,4 @@
-//! Defines `obelysk chain`. The released [`ChainCommand`] can get no new variant or field, so this
-//! module adds the later commands and options to it.
+//! Defines `obelysk chain`, which adds further commands and options to [`ChainCommand`].
 
 use super::ask::AskArgs;
 use super::key_list::RegisterListArgs;

@@ -137,7 +137,7 @@ fn updated_address_list(
         let pointer = match *contract == VERIFIER {
             true => format!("/{network}"),
             false => {
-                // The list of an earlier release has no section for a later contract.
+                // A stored list may have no section for this contract.
                 if list[network].is_array() && list[contract.name].is_null() {
                     list[contract.name] = json!({ "mainnet": [], "sepolia": [] });
                 }

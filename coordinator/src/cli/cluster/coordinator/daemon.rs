@@ -63,9 +63,9 @@ pub fn run(out: &Out, home: &Home, args: ServeArgs) -> Result<(), Failure> {
             Some(endpoints) => {
                 let blobs = open_blob_store(&config).await?;
                 if !replica::is_replica(&state_folder) {
-                    // Before the first Raft start, import any state from older releases. Also claim
-                    // the blob store for this cluster now, because Raft members only use a store
-                    // that is already claimed.
+                    // Before the first Raft start, import any state that was stored without Raft. Also claim
+                    // the blob store for this cluster now, because Raft members only use a store that is
+                    // already claimed.
                     let backend =
                         Backend::standalone(&identity_files, &state_folder, blobs.clone())?;
                     backend.claim_store(true).await?;
@@ -189,7 +189,7 @@ struct Backend {
 
 impl Backend {
     /// Opens the state of a coordinator without Raft, and imports the certificate authority and
-    /// member registry from the files in which older releases stored them.
+    /// member registry if the folder has them as separate files.
     fn standalone(
         identity_files: &FileStorage,
         state_folder: &Path,

@@ -55,7 +55,7 @@ pub fn members(out: &Out, home: &Home, admin: &AdminArgs) -> Result<(), Failure>
             "applied": membership.applied, "members": members_json.collect::<Vec<_>>(),
             "voters": voters, "live_voters": live_voters, "spare": spare,
         }));
-        // A follower of release 0.2.0 hears only from its leader, or from all during an election.
+        // Liveness is shown only from the leader's own view, or while there is no leader.
         let has_liveness = membership.leader == membership.own || membership.leader == 0;
         for member in &membership.members {
             let state = match (member.id == membership.leader, member.votes, member.live || !has_liveness) {

@@ -166,7 +166,7 @@ async fn print_job(out: &Out, client: &AdminClient, job: &JobEntry) -> Result<()
         value["owner_name"] = json!(status.owner_name);
     }
     value["items"] = items.iter().map(item_json).collect();
-    // `pieces` is the released JSON key for the accepted results.
+    // `pieces` is the JSON key for the accepted results.
     value["pieces"] = accepted
         .iter()
         .map(|event| json!({ "work": event.work, "node": event.node, "digest": hex(&event.digest.digest) }))

@@ -250,8 +250,8 @@ fn inputs_digest(
         &args.recipient,
         &args.check,
     ))?;
-    // Include the seed policy only if it matters, so that an upload started by an earlier release
-    // can still be resumed.
+    // Include the seed policy only if it matters, so that a saved upload whose inputs lack it can still be
+    // resumed.
     if verdict::count_with_temperature(&report) > 0 {
         inputs.extend(assessor.seed_policy_digest.as_bytes());
     }

@@ -150,8 +150,7 @@ fn run_identity(model: &ModelSpec, args: &RunArgs) -> Value {
     if let Some(text) = args.text_to_embed() {
         identity["text"] = json!(text);
     }
-    // These keys are added only when sampling, so that runs of earlier releases, which lack them,
-    // can still resume.
+    // These keys are added only when sampling, so that a saved greedy run, which lacks them, can resume.
     if let Some(temperature) = args
         .sampling
         .temperature

@@ -1,6 +1,6 @@
 //! Renders a cluster snapshot for `obelysk top`: totals, a table of nodes, and a grid for each job.
 //! A grid shows the job's work items (the steps of its proof), with one row per kind of work and
-//! one column per layer group or, in earlier formats, per segment.
+//! one column per layer group or, for a model without layer groups, per segment.
 
 use super::{Snapshot, TopState, layers};
 use crate::cli::cluster::monitor::observe::{

@@ -59,8 +59,8 @@ impl GenerationTimes {
         cpus.fold(gpus.unwrap_or_default(), Self::then)
     }
 
-    /// Estimates nodes of release 0.2.0 on the same GPUs. Each is a stage that the coordinator
-    /// relays, and launches its kernels one by one.
+    /// Estimates generation on the same GPUs if each node is a stage that the coordinator relays, and
+    /// launches its kernels one by one.
     pub fn of_earlier_nodes(plan: &Plan<'_>) -> Option<Self> {
         let units = &plan.job.workload.units;
         let mut shares: Vec<_> = plan.shares().filter(|share| !share.is_empty()).collect();

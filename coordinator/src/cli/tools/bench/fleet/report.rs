@@ -134,7 +134,7 @@ pub struct Report {
     proof_bytes: u64,
     pub(super) verify_core_seconds: f64,
     pub(super) capacity: Capacity,
-    /// Generation by nodes of release 0.2.0, if they had memory for it.
+    /// Generation by relayed nodes that launch their kernels one by one, if they have memory for it.
     earlier_nodes_seconds: Option<GenerationTimes>,
     dollars: Option<Rent>,
     /// The seconds of proving a run.
