@@ -11,7 +11,7 @@ use obelysk_net::engine::{
 use obelysk_node::SuiteEngine;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::transcript::HashSuite as _;
-use obelysk_protocol::verifier::proof::MODE_FORKED;
+use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_runtime::NodeSuite;
 use obelysk_runtime::models::model_folder::ModelFolder;

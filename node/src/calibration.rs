@@ -6,7 +6,7 @@
 use obelysk_model::IntegerModel;
 use obelysk_model::toy::{self, Prng, Shape};
 use obelysk_protocol::verifier::groups::Groups;
-use obelysk_protocol::verifier::proof::MODE_AGGREGATED;
+use obelysk_protocol::verifier::mode::MODE_AGGREGATED;
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_runtime::models::model_folder::{ModelFolder, REGISTERED_FILE};
 use obelysk_runtime::proving::job_bytes::JobSpec;

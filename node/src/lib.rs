@@ -2,7 +2,7 @@
 //! and runs the work items leased to it.
 //!
 //! A node makes no scheduling decisions. The worker treats inputs and results as opaque bytes and
-//! delegates the work to an [`Engine`]; [`ProverEngine`] is the implementation that
+//! delegates the work to an `Engine`; [`ProverEngine`] is the implementation that
 //! proves.
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.

@@ -158,7 +158,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         self
     }
 
-    /// Returns how often this engine, and those created by [`for_suite`](Self::for_suite),
+    /// Returns how often this engine, and those created by `for_suite`,
     /// committed to a layer group. With enough memory that is
     /// once for each in a job.
     #[must_use]

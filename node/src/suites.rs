@@ -90,7 +90,7 @@ impl<D: Device> ModelEngine for SuiteEngine<D> {
 
 impl SuiteEngine {
     /// Creates a shared, warmed-up engine on a GPU, or on the CPU if none is given. The other
-    /// arguments are as in [`DeviceEngine::new`].
+    /// arguments are as in `DeviceEngine::new`.
     #[must_use]
     pub fn shared(
         gpu: Option<Gpu>,
@@ -117,7 +117,7 @@ impl SuiteEngine {
         Self::shared_on_backend(gpu.map(CudaBackend::new), gpu_only, folders, limits)
     }
 
-    /// Like [`Self::shared_with_limits`], on a backend that may be a group of GPUs.
+    /// Like `Self::shared_with_limits`, on a backend that may be a group of GPUs.
     #[must_use]
     pub fn shared_on_backend(
         backend: Option<CudaBackend<Gpu>>,
@@ -149,7 +149,7 @@ impl SuiteEngine {
 }
 
 impl<D: Device> SuiteEngine<D> {
-    /// Creates an engine for these models. The other arguments are as in [`DeviceEngine::new`].
+    /// Creates an engine for these models. The other arguments are as in `DeviceEngine::new`.
     #[must_use]
     pub fn new(
         device: Option<D>,

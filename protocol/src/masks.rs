@@ -62,7 +62,7 @@ impl Key {
     }
 
     /// Derives the key of one attempt at a job. `input` is the
-    /// [`crate::verifier::aggregate::input_digest`] of the job's statement.
+    /// [`crate::verifier::seed::input_digest`] of the job's statement.
     #[must_use]
     pub fn job(&self, attempt: u32, input: &Digest) -> Self {
         self.derive("job", &[&attempt.to_le_bytes(), input])

@@ -20,13 +20,13 @@ use obelysk_protocol::verifier::aggregate::{
     SegmentBoundaries, absorb_closing, absorb_roots, segment_fork, verify_reduced,
 };
 use obelysk_protocol::verifier::boundary::{boundary_point, input_for_segment};
-use obelysk_protocol::verifier::mode::Mode;
+use obelysk_protocol::verifier::mode::{MODE_AGGREGATED, Mode};
 use obelysk_protocol::verifier::opening::{
     Claim, CombinedProof, OpeningError, OpeningParams, OpeningProof, OracleClaim, Residual,
     TreeOpening, absorb_all, label, row_vars,
 };
 use obelysk_protocol::verifier::parsed::verify;
-use obelysk_protocol::verifier::proof::{Header, MODE_AGGREGATED, Proof, SegmentProof};
+use obelysk_protocol::verifier::proof::{Header, Proof, SegmentProof};
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_protocol::verifier::seed::main_transcript;
 use obelysk_protocol::verifier::span::oracle_claims;

@@ -20,8 +20,9 @@ use obelysk_protocol::circuit::norm::shift_powers;
 use obelysk_protocol::circuit::{self, PublicInput, Sequence, exp_tables, segment_count};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::VerifyError;
+use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::verifier::parsed::verify;
-use obelysk_protocol::verifier::proof::{MODE_FORKED, Proof};
+use obelysk_protocol::verifier::proof::Proof;
 use obelysk_shard::witness::decoder::{Trace, columns_without_multiplicities};
 use std::sync::OnceLock;
 

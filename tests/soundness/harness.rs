@@ -21,13 +21,13 @@ use obelysk_protocol::verifier::aggregate::{
 use obelysk_protocol::verifier::boundary::{boundary_point, input_for_segment};
 use obelysk_protocol::verifier::final_sumcheck::{FinalProof, stack_value, value_rows};
 use obelysk_protocol::verifier::logup::{GkrLayer, LeafClaim};
-use obelysk_protocol::verifier::mode::Mode;
+use obelysk_protocol::verifier::mode::{MODE_FORKED, Mode};
 use obelysk_protocol::verifier::opening::{Claim, OpeningProof};
 use obelysk_protocol::verifier::parsed::verify;
 use obelysk_protocol::verifier::plan::{Plan, plan};
 use obelysk_protocol::verifier::points::Points;
 use obelysk_protocol::verifier::product::ProductProof;
-use obelysk_protocol::verifier::proof::{Header, MODE_FORKED, Proof, SegmentProof};
+use obelysk_protocol::verifier::proof::{Header, Proof, SegmentProof};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::seed::main_transcript;
 use obelysk_protocol::verifier::segment::{

@@ -18,8 +18,9 @@ use obelysk_protocol::circuit::{self, PublicInput, Sequence, exp_tables, segment
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::verify_reduced;
+use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::verifier::parsed::verify;
-use obelysk_protocol::verifier::proof::{MODE_FORKED, Proof};
+use obelysk_protocol::verifier::proof::Proof;
 use obelysk_shard::witness::int16::{Trace, columns_with_features};
 use std::sync::{Arc, OnceLock};
 

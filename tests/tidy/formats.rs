@@ -1,30 +1,23 @@
-//! Keeps the formats before layer groups out of the main path. Only `earlier_formats`, `ungrouped`, `stored`, the adapters
-//! of released items and the dispatch points below may name a mode or a kind of tree.
+//! Keeps the formats without layer groups out of the main path. Only modules named `ungrouped` or
+//! `stored`, and the dispatch points below, may name a mode or a kind of tree.
 
 use crate::sources::{production_code, production_files};
 use crate::{assert_no_violations, has_word, read};
 use std::collections::BTreeMap;
 
 /// The names by which code asks for a proof's mode or a registration's trees.
-const FORMAT_WORDS: [&str; 9] = [
+const FORMAT_WORDS: [&str; 8] = [
     "Mode",
     "MODE_SEQUENTIAL",
     "MODE_FORKED",
     "MODE_AGGREGATED",
-    "earlier_format",
     "has_joint_trees",
     "is_grouped",
     "is_joint",
     "opens_each",
 ];
-/// Modules with these names may use them freely.
-const EXEMPT_MODULES: [&str; 5] = [
-    "stored",
-    "ungrouped",
-    "earlier_formats",
-    "adapters",
-    "examples",
-];
+/// Modules with these names may use them freely. `whole_proof` encodes every format for its contract.
+const EXEMPT_MODULES: [&str; 4] = ["stored", "ungrouped", "whole_proof", "examples"];
 /// Each other file that names a format, with the number of such lines.
 const DISPATCH_POINTS: &[(&str, usize)] = &[
     // These choose between layer groups and an earlier format for a proof or a job.
@@ -93,7 +86,7 @@ fn count_format_lines(source: &str) -> usize {
         let names_trees = line
             .split(|c: char| !c.is_alphanumeric() && c != '_' && c != ':')
             .any(|path| path.split("::").any(|name| name == "Trees") && path.contains("Trees::"));
-        let names_layout = ["TreeLayout::Separate", "TreeLayout::Joint"]
+        let names_layout = ["TreeLayout::Separate", "TreeLayout::Joint", ".ungrouped()"]
             .iter()
             .any(|name| line.contains(name));
         // BLAKE3 has a `Mode` of its own.
@@ -108,7 +101,7 @@ fn count_format_lines(source: &str) -> usize {
 
 #[test]
 fn only_code_that_names_a_format_is_counted() {
-    let ignored = "use a::Mode;\n// is_joint\nearlier_formats::open(Model, SharedTrees::Group);";
+    let ignored = "use a::Mode;\n// is_joint\nungrouped::open(Model, SharedTrees::Group);";
     assert_eq!(count_format_lines(ignored), 0);
     let counted = "if model.is_joint() {\nfn f(mode: Mode) {\nsdk::Trees::Joint => 1,";
     assert_eq!(count_format_lines(counted), 3);
@@ -132,7 +125,7 @@ fn only_dispatch_points_name_a_mode_or_a_kind_of_tree() {
     }
     violations.extend(listed.keys().map(|file| format!("{file}: no such file")));
     assert_no_violations(
-        "move new code for an earlier format into `earlier_formats`, or lower the number in \
+        "move new code for an earlier format into `ungrouped`, or lower the number in \
          DISPATCH_POINTS if there is less",
         &violations,
     );

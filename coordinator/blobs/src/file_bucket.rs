@@ -94,7 +94,7 @@ impl FileBucket {
             .map_err(|fault| fault.into_error(&self.location, length, 0))
     }
 
-    /// Like [`Self::get_bounded`], but passes the file to `visit` in parts, so that only one part
+    /// Like `Self::get_bounded`, but passes the file to `visit` in parts, so that only one part
     /// is in memory. Returns whether the file exists.
     ///
     /// # Errors

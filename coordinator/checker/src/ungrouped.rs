@@ -39,7 +39,9 @@ impl<S: HashSuite> UngroupedJob<S> {
         let input = spec.own.input();
         // An encoder's output is the result of the proof. A decoder's is the job's token lists.
         let has_own_output = self.job.output_channels(self.job.segment_count() - 1) > 0;
-        let is_for_job = header.mode == spec.own.mode
+        // A verifier also accepts the id that the model had before it could sample.
+        let is_for_job = header.model_id == spec.own.model
+            && header.mode == spec.own.mode
             && header.ids == input.ids
             && header.sequences == input.sequences
             && (has_own_output || header.output == input.output);

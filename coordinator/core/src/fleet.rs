@@ -28,7 +28,7 @@ const REFERENCE_US: u64 = 200_000;
 /// Upper bound on an item's cost in core-microseconds: a month on a hundred cores. Costs recorded
 /// by an earlier leader are capped at this value.
 pub(super) const MAX_CORE_US: u64 = 100 * 30 * 86_400 * 1_000_000;
-/// Number of failures that a node may have within [`FAULT_WINDOW_MS`] before it is suspended. A job
+/// Number of failures that a node may have within `FAULT_WINDOW_MS` before it is suspended. A job
 /// tolerates twelve, so one bad machine cannot fail a job.
 pub const MAX_FAULTS: usize = 6;
 /// Time for which a failure counts against a node, in milliseconds.

@@ -3,17 +3,30 @@
 use crate::fact::Fact;
 use crate::job::Job;
 use crate::messages::Effect;
+use crate::outcome::JobFailure;
 use crate::state::State;
 use crate::types::JobId;
 
 impl State {
     /// Starts a job again as one group, unless it is one already, and returns the effects to
     /// execute. `number` is the job's sequence number in the ledger.
-    pub fn restart_as_one_group(&mut self, id: JobId, number: u64) -> Vec<Effect> {
+    ///
+    /// With hidden weights, a job that has its challenge fails instead. Its pads may have been used, and
+    /// a node that draws the seed itself cannot be held to that challenge.
+    pub fn restart_as_one_group(
+        &mut self,
+        id: JobId,
+        number: u64,
+        has_hidden_weights: bool,
+    ) -> Vec<Effect> {
         let mut effects = Vec::new();
         let Some(job) = self.jobs.get(&id).filter(|job| job.segments > 1) else {
             return effects;
         };
+        if has_hidden_weights && job.challenge().is_some() {
+            self.fail_job(id, JobFailure::SecondChallenge, &mut effects);
+            return effects;
+        }
         let model = job.model;
         let spec = job.spec;
         let position = self.queue.iter().position(|other| *other == id);
@@ -89,14 +102,26 @@ mod tests {
             wait_deadline_ms: 10_000,
             retry_pause_ms: 1,
         };
+        let mut challenged = Ledger::default();
+        challenged.restore(&ledger.snapshot()).unwrap();
+        let challenge = Fact::Challenged {
+            job,
+            commits: vec![blob; 3],
+            extra: blob,
+        };
+        record(&mut challenged, &challenge);
+        let mut hidden = State::restore(policy, &challenged, &Roster::from_ledger(&challenged), 2);
+        hidden.restart_as_one_group(job, 4, true);
+        assert!(!hidden.jobs.contains_key(&job), "its pads may be in use");
+
         let mut state = State::restore(policy, &ledger, &Roster::from_ledger(&ledger), 2);
-        let [Effect::Record(fact)] = &state.restart_as_one_group(job, 4)[..] else {
+        let [Effect::Record(fact)] = &state.restart_as_one_group(job, 4, false)[..] else {
             panic!("the restart is recorded")
         };
         record(&mut ledger, fact);
         let open = ledger.open(job).unwrap();
         assert_eq!((open.segments, open.accepted.len()), (1, 0));
         assert_eq!(state.jobs[&job].items.len(), WorkKind::OF_GROUP.len());
-        assert_eq!(state.restart_as_one_group(job, 4), []);
+        assert_eq!(state.restart_as_one_group(job, 4, false), []);
     }
 }

@@ -148,7 +148,7 @@ fn dispatch<'a>(
 
 impl ShieldedCommand {
     /// Returns the encrypted variables file, which the caller opens; see
-    /// [`obelysk_starknet::variables::give`].
+    /// `obelysk_starknet::variables::give`.
     pub fn secrets(&self) -> Option<&Path> {
         self.node_args()?.secrets.as_deref()
     }

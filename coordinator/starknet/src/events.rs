@@ -150,7 +150,7 @@ impl Chain {
         })
     }
 
-    /// Like [`Self::events_in`], up to the block `last`, waiting for a lagging node. Returns `None`
+    /// Like `Self::events_in`, up to the block `last`, waiting for a lagging node. Returns `None`
     /// if the node does not catch up in time.
     pub fn events_until(
         &self,

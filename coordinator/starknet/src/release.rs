@@ -14,7 +14,7 @@ use std::path::Path;
 /// Address of [`VERIFIER`] on every network where it is deployed.
 pub const VERIFIER_ADDRESS: &str =
     "0x6515d620b8597daf04bc17c57f4773691f0e1daf1f21c8963e1ac05785e95e3";
-/// Address of [`COMPRESSED_VERIFIER`] on every network where it is deployed.
+/// Address of `COMPRESSED_VERIFIER` on every network where it is deployed.
 pub(crate) const COMPRESSED_ADDRESS: &str =
     "0xd137ab535dfe104e5d93933a0f54117abf12fca54bc8ed18e97577c73b6de7";
 /// The contract that verifies compressed proofs, of all default registrations.
@@ -27,7 +27,7 @@ pub(crate) const COMPRESSED_VERIFIER: Contract = Contract::new(
 /// Address of the contract that applications ask about a model's answers, on every network where it is deployed.
 pub const ANSWERS_ADDRESS: &str =
     "0x5d91675d205f0e963b63180cba95982c4381acbf13cfe81eda929f8fc199a10";
-/// That contract (`docs/reference/answers.md`). It relies on the shared [`COMPRESSED_VERIFIER`].
+/// That contract (`docs/reference/answers.md`). It relies on the shared `COMPRESSED_VERIFIER`.
 pub const ANSWERS: Contract = Contract::new(
     "answers",
     "answers",

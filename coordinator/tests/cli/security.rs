@@ -22,11 +22,11 @@ use obelysk_protocol::verifier::opening::{
     CombinedProof, OpeningError, absorb_all, label, row_vars,
 };
 use obelysk_protocol::verifier::plan::item_count;
-use obelysk_protocol::verifier::proof::{Header, Proof, opening_shape, read_segment};
+use obelysk_protocol::verifier::proof::{Header, Proof, opening_shape};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::seed::{main_transcript, open_statement};
 use obelysk_protocol::verifier::segment::verify as verify_claims;
-use obelysk_protocol::verifier::ungrouped::{verify_aggregated, verify_segment};
+use obelysk_protocol::verifier::ungrouped::{read_segment, verify_aggregated, verify_segment};
 use obelysk_protocol::verifier::{VerifyError, soundness};
 use obelysk_sdk::{Security, Trees};
 use obelysk_shard::kernels::CommitKernels as _;

@@ -11,7 +11,7 @@ use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::groups::Groups;
-use obelysk_protocol::verifier::proof::MODE_FORKED;
+use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_runtime::NodeSuite;
 use obelysk_runtime::models::model_folder::REGISTERED_FILE;

@@ -176,7 +176,7 @@ impl Node {
         Self::serve_as_member(members.remove(0), store, token, engine, stop).await
     }
 
-    /// Like [`Node::serve_with_stages`], for one of the nodes of a process. Once it has ended, the
+    /// Like `Node::serve_with_stages`, for one of the nodes of a process. Once it has ended, the
     /// others generate without its GPUs.
     ///
     /// # Errors

@@ -80,7 +80,7 @@ impl<M: Machine> Transcript<M> {
         M::holding(&self.state)
     }
 
-    /// Sets whether each later challenge costs [`HASHES_PER_DEGREE`] hashes per unit of its degree,
+    /// Sets whether each later challenge costs `HASHES_PER_DEGREE` hashes per unit of its degree,
     /// for prover and verifier alike. A fork does not inherit this.
     #[must_use]
     pub fn with_stretching(mut self, is_stretched: bool) -> Self {

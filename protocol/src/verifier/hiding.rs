@@ -237,10 +237,10 @@ pub fn reduce_padded_claims<S: HashSuite>(
 /// prover.
 ///
 /// # Errors
-/// As [`reduce_rows`].
+/// As `reduce_rows`.
 ///
 /// # Soundness
-/// As [`reduce_rows`].
+/// As `reduce_rows`.
 pub fn rows<S: HashSuite>(
     transcript: &mut Transcript<S>,
     params: &OpeningParams,

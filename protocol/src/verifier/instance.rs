@@ -72,7 +72,7 @@ impl<D: Copy> ForkSeeds<D> {
         Self { seed, start: seed }
     }
 
-    /// Starts the fork from `start`, a result of [`super::aggregate::next_start`].
+    /// Starts the fork from `start`, a result of [`super::ungrouped::next_start`].
     #[must_use]
     pub const fn with_start(self, start: Seed<D>) -> Self {
         Self { start, ..self }

@@ -12,10 +12,11 @@ use crate::verifier::groups::{GroupProof, SpanProof, round_values};
 use crate::verifier::hiding::PadsProof;
 use crate::verifier::line::LineProof;
 use crate::verifier::opening::CombinedProof;
-use crate::verifier::proof::{Header, Proof, SegmentProof, write_claims_with, write_segment};
+use crate::verifier::proof::{Header, Proof, SegmentProof, write_claims_with};
 use crate::verifier::registered::Registered;
 use crate::verifier::seed::open_statement;
 use crate::verifier::source::{Parse, ProofSource, malformed};
+use crate::verifier::ungrouped::write_segment;
 
 impl From<SegmentProof> for SpanProof {
     fn from(segment: SegmentProof) -> Self {

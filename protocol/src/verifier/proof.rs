@@ -25,8 +25,6 @@ use crate::circuit::{PublicInput, Sequence};
 use crate::field::{QM31, RoundPoly};
 use crate::transcript::Digest;
 
-pub use super::ungrouped::released::*;
-
 pub(super) const MAGIC: [u8; 4] = *b"OBKP";
 /// The first bytes of a compressed proof, which `obelysk-gates` reads.
 pub const COMPRESSED_MAGIC: [u8; 4] = *b"OBKC";
@@ -45,7 +43,7 @@ pub(super) const LOGUP_DEGREE: usize = 3;
 /// The statement of a proof, and the commitments from which its Fiat-Shamir seed is derived.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The format number: the protocol version, [`JOINT_PROOF_VERSION`] or [`GROUPS_PROOF_VERSION`].
+    /// The format number: the protocol version, `JOINT_PROOF_VERSION` or `GROUPS_PROOF_VERSION`.
     pub version: u32,
     /// Hash suite id.
     pub suite: u8,

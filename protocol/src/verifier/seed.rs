@@ -138,7 +138,7 @@ impl<'a, M: Machine> Commitments<'a, M> {
     /// lengths, so the hashes of the registration are constants, which `S` computes.
     ///
     /// # Errors
-    /// As [`stretching::seed_bits`].
+    /// As `stretching::seed_bits`.
     ///
     /// # Soundness
     /// The caller must check the ids, the output and the number of roots.

@@ -62,7 +62,7 @@ pub(crate) fn seed_bits(model: &Registered, statement: &LazyStatement) -> Result
     seed_bits_with(model, statement.text(), circuit)
 }
 
-/// Like [`seed_bits`], from the circuits that a prover's statement may hold already.
+/// Like `seed_bits`, from the circuits that a prover's statement may hold already.
 ///
 /// # Errors
 /// As [`StatementView::circuit`].
@@ -75,7 +75,7 @@ pub fn seed_grinding(
     })
 }
 
-/// Like [`seed_bits`], with a function that returns each span's circuit.
+/// Like `seed_bits`, with a function that returns each span's circuit.
 fn seed_bits_with<'a>(
     model: &Registered,
     text: Text<'_>,

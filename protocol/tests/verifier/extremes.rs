@@ -10,11 +10,11 @@ use obelysk_protocol::circuit::{
 };
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::mode::Mode;
-use obelysk_protocol::verifier::proof::{Header, read_segment};
+use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::ungrouped::read_segment;
 use obelysk_protocol::verifier::{SamplingPolicy, VerifyOptions, soundness, verify};
-use obelysk_test_support::quick_or_long;
-use obelysk_test_support::sample;
+use obelysk_test_support::{quick_or_long, sample};
 use std::hint::black_box;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

@@ -134,7 +134,7 @@ impl<T: Tokenize> Detokenizer<T> {
         Some(text)
     }
 
-    /// Like [`Self::completion_matches`], but a completion with one of `stops` must read as `text`
+    /// Like `Self::completion_matches`, but a completion with one of `stops` must read as `text`
     /// up to the first of them.
     pub fn matches_until_stop(
         &self,

@@ -48,7 +48,7 @@ pub(crate) fn split_into_digits(weight: i16) -> [i8; 2] {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Matrix {
     /// Name within the segment: `embed`, `q`, `k`, `v`, `o`, `up` or `down`. For an int8 decoder,
-    /// see [`decoder_shapes`].
+    /// see `decoder_shapes`.
     pub name: String,
     /// K: length of the input axis.
     pub inputs: usize,
@@ -123,7 +123,7 @@ impl Matrix {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SegmentWeights {
     /// For an encoder: q, k, v, o, up and down in a layer, one matrix in the embedding, and none in
-    /// the head. For an int8 decoder, see [`decoder_segment_shapes`].
+    /// the head. For an int8 decoder, see `decoder_segment_shapes`.
     pub matrices: Vec<Matrix>,
 }
 

@@ -143,7 +143,7 @@ impl<'a, B: Backend> Masking<'a, B> {
     /// Runs one segment and returns the next one's input, which is empty after the head.
     ///
     /// # Errors
-    /// As [`HidingProver::forward_segment`], or if the segment's keys are missing.
+    /// As `HidingProver::forward_segment`, or if the segment's keys are missing.
     pub fn forward(
         &self,
         input: &PublicInput,

@@ -16,8 +16,8 @@ use obelysk_protocol::verifier::boundary::boundary_count;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::hiding::{self, PendingClaims};
 use obelysk_protocol::verifier::opening::OpeningParams;
-use obelysk_protocol::verifier::proof::read_segment;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_protocol::verifier::ungrouped::read_segment;
 use std::collections::BTreeSet;
 
 /// log2 of the minimum row length. Shorter rows cannot hold the pads of any proof.

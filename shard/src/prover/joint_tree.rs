@@ -149,7 +149,7 @@ impl JointTree {
     }
 
     /// Maps a file that [`Self::write`] wrote. Damage to other nodes than the root shows only when
-    /// [`attach_paths`] or a verifier reads them.
+    /// `attach_paths` or a verifier reads them.
     ///
     /// # Errors
     /// [`RegistrationError`] if the file is missing, or has another size or root.

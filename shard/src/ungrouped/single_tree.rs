@@ -64,7 +64,7 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
     /// Opens the joint tree of the weights, whose file is in the model's folder.
     ///
     /// # Errors
-    /// As [`open_weight_tree`].
+    /// As `open_weight_tree`.
     pub fn weight_tree(&self) -> Result<JointTree, RegisterError> {
         open_weight_tree(&self.registered, &self.dir)
     }

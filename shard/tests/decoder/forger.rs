@@ -18,9 +18,10 @@ use obelysk_protocol::verifier::aggregate::{
 };
 use obelysk_protocol::verifier::boundary::{boundary_point, input_for_segment};
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
+use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::verifier::opening::{Claim, OpeningProof};
 use obelysk_protocol::verifier::parsed::verify;
-use obelysk_protocol::verifier::proof::{Header, MODE_FORKED, Proof, SegmentProof};
+use obelysk_protocol::verifier::proof::{Header, Proof, SegmentProof};
 use obelysk_protocol::verifier::seed::main_transcript;
 use obelysk_protocol::verifier::span::oracle_claims;
 use obelysk_shard::hidden_state::boundary_values;

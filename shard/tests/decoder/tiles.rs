@@ -10,7 +10,7 @@ use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::field::{QM31, eq_vector};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::aggregate::{Statement, verify_reduced};
-use obelysk_protocol::verifier::proof::MODE_FORKED;
+use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_shard::job::{self, LoadedModel};
 use obelysk_shard::kernels::CommitKernels;
 use obelysk_shard::kernels::proof::ProofKernels;

@@ -7,7 +7,7 @@ use obelysk_model::toy::{self, DecoderToy};
 use obelysk_net::engine::{Checker as _, GroupWork, Verdict};
 use obelysk_protocol::circuit::{Sequence, segment_count};
 use obelysk_protocol::verifier::groups::Groups;
-use obelysk_protocol::verifier::proof::MODE_FORKED;
+use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_runtime::proving::group_job::GroupJobSpec;
 use obelysk_runtime::proving::job_bytes::{Challenge, CommitBlob, JobSpec};

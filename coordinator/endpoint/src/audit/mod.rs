@@ -239,10 +239,11 @@ fn select(
         .collect()
 }
 
-/// As [`sample_log_with_key`], but with `receipts` the sample is selected from their answers.
+/// Selects `count` of the first `size` answers of a log, for an audit. With `receipts`, it selects among their
+/// answers. `key` is needed if the log is encrypted; the report is not encrypted.
 ///
 /// # Errors
-/// As [`sample_log_with_key`].
+/// [`LogError`] if the log cannot be read, is inconsistent, has too few answers, or has another key.
 pub fn sample_log_with_receipts(
     folder: &Path,
     key: Option<&DataKey>,
@@ -409,11 +410,11 @@ pub(crate) fn check_with_receipts(
     check_report(report, files, models, tolerance, receipts, &BTreeMap::new())
 }
 
-/// As [`check_with_receipts`], with the receipts and the tokenizers of `criteria`. Only this
+/// As `check_with_receipts`, with the receipts and the tokenizers of `criteria`. Only this
 /// function finds an answer with a schema proved.
 ///
 /// # Errors
-/// As [`check_with_receipts`].
+/// As `check_with_receipts`.
 ///
 /// # Soundness
 /// The operator logged that schema. An [`Assessment`] must decide whether a client asked for it.

@@ -59,10 +59,10 @@ pub(crate) fn export_range(
     export_range_with_key(folder, None, answers, out)
 }
 
-/// As [`export_range`], with the key if the log is encrypted. The archive is not encrypted.
+/// Writes an archive of these answers. `key` is needed if the log is encrypted. The archive is not encrypted.
 ///
 /// # Errors
-/// As [`export_range`], or the log is encrypted with another key.
+/// The log is invalid, too short or encrypted with another key, or the archive cannot be written.
 pub fn export_range_with_key(
     folder: &Path,
     key: Option<&DataKey>,

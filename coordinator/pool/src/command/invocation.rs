@@ -12,7 +12,7 @@ const SINGLE_PAYMENTS: [&str; 3] = ["deposit", "transfer", "withdraw"];
 const SPENDS: [&str; 3] = ["transfer", "withdraw", "batch"];
 const EXACT_FLAG: &str = "exact";
 
-/// A [`ShieldedCommand`] with the options of [`RetryArgs`] and `--exact`. As a clap subcommand, it
+/// A [`ShieldedCommand`] with the options of `RetryArgs` and `--exact`. As a clap subcommand, it
 /// parses all of them.
 #[derive(Clone, Debug)]
 pub struct Invocation {

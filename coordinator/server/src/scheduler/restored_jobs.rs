@@ -16,20 +16,22 @@ impl Scheduler {
                 self.restored_models.insert(model);
             } else if self.groups_of(&model).is_some() {
                 self.examine_restored_jobs(model);
-            } else if self.checker.registration(&model).is_some() {
-                self.restart_stored_jobs(model);
+            } else if let Some(registered) = self.checker.registration(&model) {
+                self.restart_stored_jobs(model, registered.epoch.is_some());
             }
         }
     }
 
     /// Restarts those jobs of a model without layer groups that were stored with items for each segment.
-    fn restart_stored_jobs(&mut self, model: [u8; 32]) {
+    fn restart_stored_jobs(&mut self, model: [u8; 32], has_hidden_weights: bool) {
         let jobs: Vec<(JobId, u64)> = (self.ledger.lock().open_jobs())
             .filter(|(_, job)| job.model == model)
             .map(|(id, job)| (id, job.number))
             .collect();
         for (job, number) in jobs {
-            let effects = self.state.restart_as_one_group(job, number);
+            let effects = self
+                .state
+                .restart_as_one_group(job, number, has_hidden_weights);
             if !effects.is_empty() {
                 self.enqueue(effects);
                 self.observer.on_restart(job);

@@ -21,10 +21,9 @@ use obelysk_protocol::verifier::bytes::{BytesError, Reader};
 use obelysk_protocol::verifier::continued::is_continued;
 use obelysk_protocol::verifier::groups::{Group, SpanProof, span_circuit};
 use obelysk_protocol::verifier::opening::{CombinedProof, read_masked_all};
-use obelysk_protocol::verifier::proof::{
-    Header, SegmentProof, opening_shape, write_claims, write_segment,
-};
+use obelysk_protocol::verifier::proof::{Header, SegmentProof, opening_shape, write_claims};
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::ungrouped::write_segment;
 use obelysk_runtime::models::model_folder::ModelFolder;
 use serde::Serialize;
 use serde_json::json;

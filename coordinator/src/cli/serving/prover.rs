@@ -325,7 +325,7 @@ fn job_error(reason: String, cause: Option<FailureCause>, sequences: usize) -> P
     if reason.contains("limit of jobs in progress") || reason.contains("jobs are in progress") {
         return ProveError::Away(reason);
     }
-    match cause.unwrap_or_else(|| FailureCause::from_released_message(&reason)) {
+    match cause.unwrap_or_else(|| FailureCause::from_message(&reason)) {
         // After a failed attempt, a batch's answers are proved singly, and may then fit.
         FailureCause::TooLittleMemory if sequences > 1 => ProveError::Failed(reason),
         // A suitable node may still join.
@@ -346,9 +346,10 @@ mod tests {
     fn a_batch_that_fits_no_node_is_split_and_a_single_answer_waits() {
         let counts = |failure: &JobFailure, sequences| {
             let typed = job_error(String::new(), Some(failure.cause()), sequences);
-            let released = job_error(failure.to_string(), None, sequences);
-            let [typed, released] = [typed, released].map(|it| matches!(it, ProveError::Failed(_)));
-            assert_eq!(typed, released);
+            let from_text = job_error(failure.to_string(), None, sequences);
+            let [typed, from_text] =
+                [typed, from_text].map(|it| matches!(it, ProveError::Failed(_)));
+            assert_eq!(typed, from_text);
             typed
         };
         let too_large = JobFailure::TooLarge {

@@ -6,8 +6,9 @@ use crate::cli::proving::inspect::{GroupSizes, Parts, read_group, read_opening, 
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::groups::Group;
-use obelysk_protocol::verifier::proof::{Header, read_segment};
+use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::ungrouped::read_segment;
 use obelysk_sdk::Trees;
 
 /// Returns the parts of a proof, unless it has layer groups.

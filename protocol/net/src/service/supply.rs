@@ -413,7 +413,7 @@ pub enum FailureCause {
 impl FailureCause {
     /// Derives the cause from the message, for a failure that comes without a cause.
     #[must_use]
-    pub fn from_released_message(message: &str) -> Self {
+    pub fn from_message(message: &str) -> Self {
         if message.contains("the largest node has") {
             Self::TooLittleMemory
         } else if message.contains("no node could work") {

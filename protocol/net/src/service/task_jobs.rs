@@ -1,5 +1,5 @@
 //! The task jobs service compresses a proof or registers a model as a job, with an id, an owner and a bill.
-//! The coordinator assigns the job's [tasks](super::tasks) to nodes, and judges their results.
+//! The coordinator assigns the job's [tasks] to nodes, and judges their results.
 //!
 //! A stream begins with [`Request::Compress`], [`Request::Register`] or [`Request::Detach`], and gets one
 //! [`Response`] to each request. The coordinator plans a compression itself. A registration's next graph

@@ -63,7 +63,7 @@ pub struct TokenOptions {
 pub struct Fields {
     values: Map<String, Value>,
     pub(super) schemas: super::exact_schemas::ExactSchemas,
-    /// The names of the fields that [`Self::read_leniently`] removed.
+    /// The names of the fields that `Self::read_leniently` removed.
     ignored: Vec<String>,
     /// Whether half of a surrogate pair was replaced.
     pub(super) has_lone_surrogate: bool,
@@ -79,7 +79,7 @@ impl Fields {
     }
 
     /// Like [`Self::read`], but first removes the invalid and unsupported parameters that servers before
-    /// release 0.3.0 answered without. [`Self::finish`] reports them.
+    /// release 0.3.0 answered without. `Self::finish` reports them.
     ///
     /// # Errors
     /// As [`Self::read`], for the remaining parameters.
@@ -87,7 +87,7 @@ impl Fields {
         Self::parse(body)?.skip_unusable(&[]).checked()
     }
 
-    /// Removes the parameters that [`Self::read_leniently`] does, apart from the `obeyed` ones.
+    /// Removes the parameters that `Self::read_leniently` does, apart from the `obeyed` ones.
     pub(super) fn skip_unusable(mut self, obeyed: &[&str]) -> Self {
         let tools = self.get("tools").and_then(Value::as_array);
         let has_tools = tools.is_some_and(|tools| !tools.is_empty());
@@ -151,7 +151,7 @@ impl Fields {
         Ok(self)
     }
 
-    /// Returns the names of the fields that [`Self::read_leniently`] removed.
+    /// Returns the names of the fields that `Self::read_leniently` removed.
     pub fn skipped(&self) -> &[String] {
         &self.ignored
     }
@@ -232,7 +232,7 @@ impl Fields {
     }
 
     /// Reads `top_k`, `top_p`, `logprobs`, `top_logprobs` and `echo` without consuming them, so
-    /// that [`Self::finish`] reports or refuses those that the server does not obey.
+    /// that `Self::finish` reports or refuses those that the server does not obey.
     ///
     /// # Errors
     /// `logprobs` has the wrong type for this route, or `top_logprobs` comes without it.

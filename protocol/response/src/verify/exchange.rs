@@ -78,7 +78,7 @@ impl Exchange {
         Self::read_after(request, response, model, registered_id, options, &|_| None)
     }
 
-    /// Like [`Self::read_for`], for a request that may refer to earlier responses. `lookup` returns
+    /// Like `Self::read_for`, for a request that may refer to earlier responses. `lookup` returns
     /// their [stored items](super::VerifiedResponse::stored_items), by id.
     ///
     /// # Errors

@@ -101,7 +101,7 @@ impl Decoding {
     }
 
     /// Sets an option, which is rounded to millionths. Top-p or min-p without a top-k implies
-    /// [`DEFAULT_TOP_K`], because no row of a proof can list more candidates.
+    /// `DEFAULT_TOP_K`, because no row of a proof can list more candidates.
     ///
     /// # Errors
     /// [`DecodingError::Range`].

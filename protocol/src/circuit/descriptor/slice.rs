@@ -3,8 +3,8 @@
 
 use super::Int16Model;
 
-/// The part of a transformer layer that an [`Int16Layer`] holds. In every slice,
-/// [`Int16Layer::attn_norm`] is the norm that it reads, and the fields of the absent block are
+/// The part of a transformer layer that an `Int16Layer` holds. In every slice,
+/// `Int16Layer::attn_norm` is the norm that it reads, and the fields of the absent block are
 /// ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]

@@ -78,7 +78,7 @@ impl LogitBounds {
     /// [`ListsError`].
     ///
     /// # Soundness
-    /// The caller must still check that each served token is [the drawn one](Self::drawn).
+    /// The caller must still check that each served token is the drawn one.
     pub fn new<'a>(model: &Int16Model, text: impl Into<Text<'a>>) -> Result<Self, ListsError> {
         let text = text.into();
         let input = text.input;

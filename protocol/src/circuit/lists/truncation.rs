@@ -39,7 +39,7 @@ pub struct Truncation {
 
 impl Truncation {
     /// Returns the truncation for a request's parameters, or `None` if they limit nothing: a top-k
-    /// of 0 and a top-p of 1 count as absent. Top-p alone implies [`DEFAULT_TOP_K`].
+    /// of 0 and a top-p of 1 count as absent. Top-p alone implies `DEFAULT_TOP_K`.
     ///
     /// # Errors
     /// Fails if top-k exceeds [`MAX_TOP_K`], or top-p is not between 0 and 1.

@@ -13,7 +13,7 @@ use crate::verifier::logup::{self, GkrLayer};
 use crate::verifier::opening::{
     GrindingRound, OpeningParams, OracleClaim, Residual, absorb_statement, reduce_rows,
 };
-use crate::verifier::proof::{Header, SegmentProof, read_segment, write_claims};
+use crate::verifier::proof::{Header, SegmentProof, write_claims};
 use crate::verifier::registered::Registered;
 use crate::verifier::seed::open_statement;
 use crate::verifier::segment::{
@@ -21,6 +21,7 @@ use crate::verifier::segment::{
 };
 use crate::verifier::span::oracle_claims;
 use crate::verifier::statement::StatementView as _;
+use crate::verifier::ungrouped::read_segment;
 use crate::verifier::value::{Checks, Clear, Sum, Value};
 use std::borrow::Cow;
 

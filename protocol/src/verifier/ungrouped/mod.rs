@@ -19,6 +19,7 @@ mod single_group;
 mod size;
 mod soundness;
 
+pub use encoding::{read_segment, write_segment};
 pub(crate) use registration::JOINT_PROOF_VERSION;
 pub(super) use registration::JOINT_TRAILER;
 pub use registration::{Ungrouped, former_registration};
@@ -30,9 +31,3 @@ pub(super) use sequential::{cap_in_mode_0, check_stretched};
 pub use sequential::{check_sequential, next_start};
 pub use single_group::verify_aggregated;
 pub use soundness::budget;
-
-/// The items that [`proof`](super::proof) exports from this module.
-pub(super) mod released {
-    pub use super::encoding::{read_segment, write_segment};
-    pub use super::mode::{MODE_AGGREGATED, MODE_FORKED, MODE_SEQUENTIAL};
-}

@@ -173,7 +173,7 @@ pub fn verify_segment_opening<S: HashSuite>(
 ///
 /// # Errors
 /// [`VerifyError`] if the segment's claims or their opening do not verify. A segment with hidden
-/// weights must have its own opening; [`verify_batched_fork`](crate::verifier::hiding::verify_batched_fork)
+/// weights must have its own opening; `verify_batched_fork`
 /// verifies the others.
 ///
 /// # Soundness

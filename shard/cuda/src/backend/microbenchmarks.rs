@@ -123,7 +123,7 @@ impl<D: Device> CudaBackend<D> {
         })
     }
 
-    /// Measures the peak rates of every GPU, and returns [`Ceilings::layer_seconds`] for them all.
+    /// Measures the peak rates of every GPU, and returns `Ceilings::layer_seconds` for them all.
     /// They split work evenly, so the slowest counts. It takes under a second for each.
     ///
     /// # Errors

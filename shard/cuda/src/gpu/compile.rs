@@ -75,7 +75,7 @@ pub(super) fn newer_than_driver(compiler: (u32, u32), driver: u32, problem: &str
 /// Like [`target`], and checks that a driver of this version can load the result.
 ///
 /// # Errors
-/// The errors of [`target`] and [`check_driver`], or [`DeviceError::Driver`] if the target is PTX
+/// The errors of [`target`] and `check_driver`, or [`DeviceError::Driver`] if the target is PTX
 /// of a later version than the driver's own compiler reads.
 pub fn target_for_driver(architecture: u32, driver: u32) -> Result<String, DeviceError> {
     Compiler::chosen()?.target_for_driver(architecture, driver)

@@ -9,7 +9,7 @@
 //! `(1 + PROVING_SHARE) T` at most on average, and a single one `QUEUED_OPERATIONS * K` more.
 //!
 //! A prover that never runs out of work has a backlog, because answers arrive faster than they are
-//! proved. Its share then [rises](Pressure), which slows the answers until the two rates meet.
+//! proved. Its share then rises, which slows the answers until the two rates meet.
 
 use super::queue::Queue;
 use super::{driver_error, lock};

@@ -119,7 +119,7 @@ struct Generation {
 }
 
 impl Costs {
-    /// Like [`Self::for_folder`], for the size that `estimate` was made for.
+    /// Returns the costs for the size that `estimate` was made for.
     #[must_use]
     pub fn for_folder_and_size(
         folder: &Path,

@@ -205,7 +205,7 @@ pub fn measure_on_cluster(
     outcome?
 }
 
-/// Measures completions on the nodes of `remote` if [`remote::select_for_scoring`] chooses them, and
+/// Measures completions on the nodes of `remote` if `remote::select_for_scoring` chooses them, and
 /// otherwise on `devices`. All of them are checked first.
 pub fn measure_all(
     host: &dyn Host,

@@ -27,7 +27,7 @@ impl LocalSource {
     /// necessary. An adapter is merged into its base model.
     ///
     /// # Errors
-    /// Fails if the source cannot be downloaded, or as [`Self::open_if_file`].
+    /// Fails if the source cannot be downloaded, or as `Self::open_if_file`.
     pub fn open(host: &dyn Host, home: &HomeFolder, source: &str) -> Result<Self, Error> {
         let (source, base) = adapters::split(source);
         let own = Self::open_unmerged(host, home, source)?;

@@ -18,10 +18,10 @@ type WeightCheck = fn(&mut StoredModel, &dyn Fn(usize)) -> Result<(), StoreError
 const CHECK_ALL: WeightCheck = |model, progress| model.check_with_progress(progress);
 
 impl ModelFolder {
-    /// Calls [`Self::load_within`] with the default memory limit.
+    /// Calls `Self::load_within` with the default memory limit.
     ///
     /// # Errors
-    /// As for [`Self::load_within`].
+    /// As for `Self::load_within`.
     pub fn load<S: HashSuite, B: Backend>(&self) -> Result<LoadedModel<S, B>, ModelFolderError> {
         self.load_within(WEIGHT_BYTES)
     }
@@ -41,11 +41,11 @@ impl ModelFolder {
         self.load_with_limits(bytes / 2, bytes / 2, &|_| ())
     }
 
-    /// Like [`Self::load_within`], with separate limits for the raw weights (in host memory) and
+    /// Like `Self::load_within`, with separate limits for the raw weights (in host memory) and
     /// for the tiles (in the backend's memory). Reports the reading progress in permille.
     ///
     /// # Errors
-    /// As [`Self::load_within`].
+    /// As `Self::load_within`.
     pub fn load_with_limits<S: HashSuite, B: Backend>(
         &self,
         weights_bytes: usize,
@@ -59,7 +59,7 @@ impl ModelFolder {
     /// [does not read the others](StoredModel::check_on_demand).
     ///
     /// # Errors
-    /// As [`Self::load_within`].
+    /// As `Self::load_within`.
     pub fn load_on_demand<S: HashSuite, B: Backend>(
         &self,
         weights_bytes: usize,

@@ -61,7 +61,7 @@ impl<B: CommitKernels> SegmentPart<B> {
     }
 
     /// Returns the residual claims and the folded rows, for a caller that stores the rows itself
-    /// and drives a [`SegmentRounds`].
+    /// and drives a `SegmentRounds`.
     #[must_use]
     pub fn into_parts(self) -> (Vec<Residual>, Vec<B::Ext>) {
         (self.residuals, self.folded_rows)

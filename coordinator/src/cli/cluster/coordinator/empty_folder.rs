@@ -86,28 +86,6 @@ pub async fn find_former_self(
                     .service
                     .eq_ignore_ascii_case(&addresses.service))
     };
-    let Some(former) = membership.members.iter().find(is_former) else {
-        return Ok(None);
-    };
-    let id = format!("{:016x}", former.id);
-    if let Some(leader) = membership
-        .members
-        .iter()
-        .find(|member| member.id == membership.own)
-    {
-        let address =
-            CoordinatorAddress::from_host_port(&leader.entry.service, client.credential().pin)?;
-        let release = probe(&address).await.code(Code::Cluster)?.release;
-        if release.starts_with("0.1.") || release == "0.2.0" {
-            let error = anyhow::anyhow!(
-                "coordinator {id} has this address, and a leader of release {release} cannot \
-                 replace it; run `obelysk coordinator remove {id}`, then join again"
-            );
-            return Err(Failure {
-                code: Code::Cluster,
-                error,
-            });
-        }
-    }
-    Ok(Some(id))
+    let former = membership.members.iter().find(is_former);
+    Ok(former.map(|former| format!("{:016x}", former.id)))
 }

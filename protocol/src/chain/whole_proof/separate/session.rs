@@ -9,10 +9,11 @@ use crate::transcript::{Digest, Poseidon252, Transcript};
 use crate::verifier::bytes::Reader;
 use crate::verifier::mode::MODE_SEQUENTIAL;
 use crate::verifier::opening::CombinedProof;
-use crate::verifier::proof::{Header, Proof, opening_shape, read_segment};
+use crate::verifier::proof::{Header, Proof, opening_shape};
 use crate::verifier::registered::Registered;
 use crate::verifier::seed::open_statement;
 use crate::verifier::statement::StatementView as _;
+use crate::verifier::ungrouped::read_segment;
 
 /// Parses what follows the header of a proof with separate trees.
 pub(in crate::chain) fn parse_separate(

@@ -89,7 +89,7 @@ pub(crate) fn head_cached(
     head_of_text(descriptor, weights, x, input.into(), cache)
 }
 
-/// Like [`head_cached`], also for a link of a continued proof.
+/// Like `head_cached`, also for a link of a continued proof.
 ///
 /// # Errors
 /// Same as [`head`].

@@ -105,7 +105,7 @@ pub(crate) fn layer_pass_cached(
     Ok((trace, features))
 }
 
-/// Like [`layer_pass_cached`], but leaves the trace's scores empty, which for a long text are most
+/// Like `layer_pass_cached`, but leaves the trace's scores empty, which for a long text are most
 /// of it. [`AttentionScores`] computes them on demand. If `short_block` is given, it must be the
 /// text's. `state` then still has whole blocks, whereas the traces lack the dropped rows.
 ///

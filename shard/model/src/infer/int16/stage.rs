@@ -139,7 +139,7 @@ impl<'a> Chunk<'a> {
         }
     }
 
-    /// Like [`Self::with_next_tokens`], with any decoding. `chooser` must have the completion up to
+    /// Like `Self::with_next_tokens`, with any decoding. `chooser` must have the completion up to
     /// the chunk's last row, with any draft. `mask` applies to each requested token.
     #[must_use]
     pub const fn with_chosen_tokens(
