@@ -321,6 +321,13 @@ impl Case {
         })
     }
 
+    /// Returns whether this can be the case of a whole proof, as a model without layer groups has.
+    /// A stored case about one of its segments has a challenge, or another kind of work.
+    #[must_use]
+    pub fn is_of_whole_proof(&self) -> bool {
+        self.charge.kind == WorkKind::Prove.name() && self.exhibits.extra.is_empty()
+    }
+
     /// Repeats the check. Returns `None` if the manifest names no item of a group, or the checker
     /// lacks the job's model.
     #[must_use]

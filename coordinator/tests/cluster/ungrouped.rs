@@ -8,11 +8,15 @@ use crate::groups::{assert_only_quarantined, join_in_order};
 use crate::loopback::prove_on;
 use obelysk_coordinator::CoordinatorState;
 use obelysk_coordinator::evidence::{Case, Evidence};
-use obelysk_model::toy::{SMALL, Shape, model_with_shape};
-use obelysk_net::engine::{Engine as _, Verdict, WorkKind, WorkRequest};
+use obelysk_model::IntegerModel;
+use obelysk_model::infer::generate_batch;
+use obelysk_model::toy::{self, Int16Toy, SMALL, Shape, model_with_shape};
+use obelysk_net::engine::{Checker as _, Engine as _, GroupWork, Verdict, WorkKind, WorkRequest};
 use obelysk_node::SuiteEngine;
+use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_protocol::verifier::{self, VerifyOptions};
 use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::{NodeBackend, NodeSuite};
@@ -21,12 +25,21 @@ use obelysk_shard::registration::register;
 static SEPARATE_TREES: LazyLock<Fixture> = LazyLock::new(|| fixture(SecurityParams::standard(2)));
 
 fn fixture(security: SecurityParams) -> Fixture {
-    let dir = tempfile::tempdir().expect("folder");
     let model = model_with_shape(5, Shape { layers: 1, ..SMALL });
+    fixture_of(&model, security, vec![1, 2, 3], Vec::new())
+}
+
+fn fixture_of(
+    model: &IntegerModel,
+    security: SecurityParams,
+    ids: Vec<u32>,
+    sequences: Vec<Sequence>,
+) -> Fixture {
+    let dir = tempfile::tempdir().expect("folder");
     model.save(dir.path(), None).expect("saved");
     let registered = register::<NodeSuite, _>(
         &NodeBackend::default(),
-        &model,
+        model,
         security,
         [7; 32],
         dir.path(),
@@ -38,8 +51,8 @@ fn fixture(security: SecurityParams) -> Fixture {
     let spec = JobSpec {
         model: folder.id,
         mode: Mode::Aggregated as u8,
-        ids: vec![1, 2, 3],
-        sequences: Vec::new(),
+        ids,
+        sequences,
         permit: None,
     };
     Fixture {
@@ -116,6 +129,9 @@ async fn a_wrong_proof_is_caught_and_its_evidence_can_be_judged_again() {
         (case.charge.kind.as_str(), case.charge.disputed),
         ("prove", false)
     );
+    let mut of_segment = case.clone();
+    of_segment.exhibits.extra = b"a challenge".to_vec();
+    assert!(case.is_of_whole_proof() && !of_segment.is_of_whole_proof());
     let verdict = Verdict::Reject(case.charge.reason.clone());
     assert_eq!(case.judge(&fixture.checker()), Some(verdict));
     case.exhibits.output.clone_from(&fixture.local_proof);
@@ -138,4 +154,33 @@ async fn a_wrong_proof_is_caught_and_its_evidence_can_be_judged_again() {
             "{verdict:?}"
         );
     }
+}
+
+#[test]
+fn a_proof_under_the_id_that_the_model_had_before_it_could_sample_is_for_another_job() {
+    let [former, current] = [None, Some(24)].map(|fraction| {
+        let model = toy::int16(&Int16Toy {
+            layers: 1,
+            fraction,
+            ..Int16Toy::default()
+        });
+        let mut ids = vec![3, 14, 15];
+        let answer = generate_batch(&model.descriptor, &model.weights, &[&ids], 1, &[]);
+        ids.extend(answer.expect("answers").concat());
+        let security = SecurityParams::standard(model.descriptor.blowup_log());
+        fixture_of(&model, security, ids, vec![Sequence::greedy(3, 1)])
+    });
+    let options = VerifyOptions::any_statement();
+    verifier::verify(&current.folder.registered, &former.local_proof, &options)
+        .expect("a verifier accepts both ids");
+
+    let checker = current.checker();
+    let job = checker.job(&current.spec.encode()).expect("a known model");
+    let check = |proof: &[u8]| job.check(GroupWork::Prove, 0, &[], &[], proof);
+    assert_eq!(check(&current.local_proof), Verdict::Accept);
+    let verdict = check(&former.local_proof);
+    assert!(
+        matches!(&verdict, Verdict::Reject(reason) if reason.contains("another job")),
+        "{verdict:?}"
+    );
 }

@@ -78,6 +78,13 @@ fn recheck(out: &Out, home: &Home, folder: &Path, model: &str) -> Result<(), Fai
             "the case does not belong to {model}: give the model that its job was for"
         )));
     }
+    // A segment's result is no whole proof, so the check would confirm any such charge.
+    if groups == 1 && !case.is_of_whole_proof() {
+        return Err(Failure::input(format!(
+            "{model} has no layer groups, so only a case about a whole proof can be checked again; \
+             check a case about one segment with release 0.2.2"
+        )));
+    }
     if case.charge.segment as usize >= groups {
         return Err(Failure::input(format!(
             "{model} has no group {}; the case's description does not match its job",
