@@ -22,11 +22,13 @@ const EXEMPT_MODULES: [&str; 4] = ["stored", "ungrouped", "whole_proof", "exampl
 const DISPATCH_POINTS: &[(&str, usize)] = &[
     // These choose between layer groups and an earlier format for a proof or a job.
     ("coordinator/checker/src/models.rs", 1),
-    ("coordinator/server/src/groups.rs", 1),
+    ("coordinator/server/src/model_format.rs", 1),
     ("node/src/prover_engine/groups.rs", 1),
     ("protocol/src/verifier/aggregate.rs", 2),
-    ("protocol/src/verifier/registered.rs", 1),
-    ("protocol/src/verifier/registration.rs", 3),
+    ("protocol/src/verifier/parsed.rs", 4),
+    ("protocol/src/verifier/registered/file.rs", 2),
+    ("protocol/src/verifier/registered/groups.rs", 3),
+    ("protocol/src/verifier/registered/mod.rs", 6),
     ("shard/src/group/masking.rs", 1),
     ("shard/src/group/mod.rs", 2),
     ("shard/src/group/settings.rs", 1),
@@ -36,7 +38,7 @@ const DISPATCH_POINTS: &[(&str, usize)] = &[
     ("protocol/src/verifier/opening/masked.rs", 1),
     ("protocol/src/verifier/opening/queries.rs", 2),
     // These pass on the mode of a statement, which every proof's header has.
-    ("protocol/src/verifier/params.rs", 1),
+    ("protocol/src/verifier/params.rs", 3),
     ("protocol/src/verifier/statement.rs", 3),
     ("shard/runtime/src/proving/group_job.rs", 1),
     ("shard/runtime/src/proving/hidden/mod.rs", 3),
@@ -54,8 +56,9 @@ const DISPATCH_POINTS: &[(&str, usize)] = &[
     // A registration's files depend on its trees.
     ("shard/runtime/src/models/defaults.rs", 2),
     ("shard/runtime/src/models/weights.rs", 1),
-    ("shard/runtime/src/register/layout.rs", 2),
+    ("shard/runtime/src/register/layout.rs", 4),
     ("shard/runtime/src/register/limits.rs", 1),
+    ("shard/runtime/src/register/on_cluster/pipeline.rs", 1),
     ("shard/runtime/src/register/on_cluster/result_cache.rs", 1),
     ("shard/runtime/src/register/purpose.rs", 1),
     ("shard/runtime/src/register/test_text.rs", 1),

@@ -4,18 +4,11 @@
 use std::ops::Range;
 
 use obelysk_coordinator_core::{Input, JobId};
-use obelysk_protocol::verifier::groups::Groups;
-use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::wire::{Assign, BlobRef};
 
 use crate::commands::Command;
 use crate::generation::uploads::fetch_state;
 use crate::shared::Shared;
-
-/// Returns a model's layer groups, or `None` if one node makes its whole proof.
-pub(crate) fn layer_groups(registered: &Registered) -> Option<Groups> {
-    registered.is_grouped().then(|| registered.groups())
-}
 
 /// Returns the segments whose weights an assignment needs.
 pub(super) fn weights_of(shared: &Shared, assign: &Assign) -> Option<Range<u32>> {

@@ -49,6 +49,7 @@ mod link_test;
 mod links;
 mod long_jobs;
 mod memory_budget;
+mod model_format;
 mod models;
 mod observer;
 pub mod overview;

@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 /// The flags that name something to write, in every command that has them.
-const OUTPUT_FLAGS: [&str; 10] = [
+const OUTPUT_FLAGS: [&str; 9] = [
     "addresses",
     "calldata",
     "chart",
@@ -20,7 +20,6 @@ const OUTPUT_FLAGS: [&str; 10] = [
     "receipt",
     "report",
     "save-checkpoint",
-    "write-times",
 ];
 /// The arguments whose value is a name or a path.
 const NAME_OR_PATH: [&str; 6] = ["model", "source", "old", "new", "onnx", "registration"];

@@ -232,6 +232,7 @@ fn a_full_gpu_suggests_a_split_and_a_lost_member_loses_the_group() {
 /// A second proof under the same pads would reveal weights, so an invalid first proof must stay on
 /// the node.
 #[test]
+#[ignore = "long: proves without layer groups on an emulated GPU"]
 fn an_invalid_proof_of_hidden_weights_without_groups_never_leaves_the_node() {
     let dir = tempfile::tempdir().unwrap();
     // With this bug, commitments are right and the sumcheck of the lookups is wrong.

@@ -9,7 +9,7 @@ use obelysk_protocol::circuit::{Sampling, segment_count};
 use obelysk_protocol::verifier::registered::Registered;
 
 use super::hybrid_caches::HybridCaches;
-use crate::groups::layer_groups;
+use crate::model_format::layer_groups;
 
 /// The weights of a model up to this size are moved between nodes whenever that helps.
 const FREELY_MOVED_BYTES: u64 = 64 << 20;

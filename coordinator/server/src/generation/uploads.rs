@@ -24,7 +24,7 @@ use super::rerun::{Rerun, StatedMasks};
 use super::timeouts::Timeouts;
 use crate::accounts::Owner;
 use crate::commands::ForwardResults;
-use crate::groups::layer_groups;
+use crate::model_format::layer_groups;
 use crate::shared::Shared;
 
 /// Number of cached states whose nodes are remembered: 64 jobs in progress, of 128 groups each.

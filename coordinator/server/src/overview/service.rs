@@ -10,7 +10,7 @@ use super::collect;
 use super::report::{Overview, Request};
 use crate::accounts::Owner;
 use crate::admin_queries::scheduler_snapshot;
-use crate::groups::layer_groups;
+use crate::model_format::layer_groups;
 use crate::shared::Shared;
 use crate::{admin, client_jobs};
 

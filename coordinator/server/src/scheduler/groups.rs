@@ -5,7 +5,7 @@ use obelysk_protocol::verifier::groups::Groups;
 
 use super::Scheduler;
 use super::membership::NodeRecord;
-use crate::groups::layer_groups;
+use crate::model_format::layer_groups;
 use crate::progress::Watcher;
 
 impl Scheduler {

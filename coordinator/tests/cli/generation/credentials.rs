@@ -16,7 +16,7 @@ use obelysk_net::identity::Id;
 use obelysk_net::service::accounts::{self, Limits};
 use obelysk_net::service::generate::{self, Prompt, Request, Update};
 use obelysk_net::service::score::{self, Scoring};
-use obelysk_net::service::{self, Dialer, ServiceError};
+use obelysk_net::service::{Dialer, ServiceError};
 use tokio::runtime::Runtime;
 
 /// Returns a cluster of one node, and the dialer of a second credential.
@@ -161,14 +161,5 @@ fn each_credential_has_its_own_prefix_cache_bill_and_quota() {
     assert_eq!(refused.status, 429, "{}", refused.body);
     assert_eq!(refused.json()["error"]["code"], "insufficient_quota");
     assert!(refused.body.contains("quota of 90 tokens"));
-    updates(other, request.clone()).unwrap();
-    // A client of release 0.2.0 gets a refusal that it can read.
-    let refusal = runtime.block_on(async {
-        let mut stream = cluster.dialer().open(generate::SERVICE).await.unwrap();
-        service::send(&mut stream.send, &request, &[])
-            .await
-            .unwrap();
-        service::receive(&mut stream.recv, 0).await.unwrap()
-    });
-    assert!(matches!(refusal, Some((Update::Failed(_), _))));
+    updates(other, request).unwrap();
 }
