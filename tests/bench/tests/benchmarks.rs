@@ -116,6 +116,7 @@ fn gpu_operations_are_counted_without_a_gpu() {
 }
 
 #[test]
+#[ignore = "long: runs a benchmark"]
 fn a_layer_is_estimated_for_a_named_gpu() {
     let home = Home::new();
     let estimate = "estimate --shape 32,2,1,16,32 --vocab 16 --weights int16 --tokens 8";

@@ -12,15 +12,7 @@ const SNAPSHOT: &str = "commands.txt";
 const REQUIRES: &str = " requires ";
 
 /// The released flags that help no longer lists.
-const HIDDEN_FLAGS: [&str; 7] = [
-    "--codewords",
-    "--format",
-    "--mode",
-    "--row-log",
-    "--strict-parameters",
-    "--test-text",
-    "--trees",
-];
+const HIDDEN_FLAGS: [&str; 4] = ["--mode", "--row-log", "--strict-parameters", "--test-text"];
 
 /// The released defaults of devices and resource limits that have since changed. Explicit values keep
 /// their meaning.

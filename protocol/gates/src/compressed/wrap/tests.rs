@@ -98,7 +98,7 @@ fn source() -> String {
         "//! The wrap's circuit. `protocol/gates/src/compressed/wrap/tests.rs` generates this file,\n\
          //! and `plan.cairo` explains its tables.\n\n\
          pub const VERSION: u64 = {VERSION};\n\
-         pub(crate) const FIXED_ROOT: felt252 = 0x{};\n",
+         pub const FIXED_ROOT: felt252 = 0x{};\n",
         hex::encode(WRAP_KEY.fixed_root())
     );
     for (name, value) in [
