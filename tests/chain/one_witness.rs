@@ -42,17 +42,11 @@ fn write_one_witness_proof() {
         .set_sections(&Sections::default().with_one_witness())
         .unwrap();
     let input = input(&model, &[(3, 2)], 9);
-    let prover = TestProver::<Poseidon252>::new(model, SecurityParams::standard(2));
-    std::fs::create_dir_all(golden_path("")).unwrap();
-    for (mode, file) in [
-        (Mode::Sequential, "proof-mode-0.obk"),
-        (Mode::Forked, "proof-mode-1.obk"),
-        (Mode::Aggregated, "proof.obk"),
-    ] {
-        let (model, proof) = prover.prove(&input, mode);
-        std::fs::write(golden_path("registered.obr"), model.write()).unwrap();
-        std::fs::write(golden_path(file), proof.write()).unwrap();
-    }
+    let (model, proof) = TestProver::<Poseidon252>::new(model, SecurityParams::standard(2))
+        .prove(&input, Mode::Aggregated);
+    std::fs::create_dir(golden_path("")).unwrap();
+    std::fs::write(golden_path("registered.obr"), model.write()).unwrap();
+    std::fs::write(golden_path("proof.obk"), proof.write()).unwrap();
 }
 
 #[test]

@@ -14,7 +14,7 @@ mod suite;
 pub use blake2s::{Blake2s, JOINT_PERSONAL, LEAF_PERSONAL, NODE_PERSONAL};
 pub use machine::{Absorbed, Machine};
 pub use poseidon252::Poseidon252;
-pub(crate) use poseidon252::digest_of_large;
+pub use poseidon252::digest_of_large;
 pub use stitch::{ForkKind, Seed, fork};
 pub use suite::{Datum, Digest, ForkName, HashSuite, domain};
 

@@ -98,7 +98,7 @@ fn hash_with_state(tag: Felt, state: &Digest, elements: impl IntoIterator<Item =
 
 /// Returns the digest that a transcript absorbs in place of a large byte string.
 #[must_use]
-pub(crate) fn digest_of_large(data: &[u8]) -> Digest {
+pub fn digest_of_large(data: &[u8]) -> Digest {
     hash(tag(domain::LARGE, "", data.len()), pack_bytes(data))
 }
 

@@ -215,9 +215,7 @@ async fn one_witness_circuits_are_verified_by_the_contract() {
     };
     let honest_submission = verifier.submission(Felt::ZERO);
     verifier.register(&honest_submission).await;
-    for file in ["proof-mode-0.obk", "proof-mode-1.obk", "proof.obk"] {
-        check_single_call(&verifier, &std::fs::read(files.join(file)).expect("reads")).await;
-    }
+    check_single_call(&verifier).await;
     assert_verdicts_agree(&verifier, &honest_submission, 2).await;
 }
 

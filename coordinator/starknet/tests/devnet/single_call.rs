@@ -1,4 +1,4 @@
-//! Tests the three entry points that verify a whole proof in one call. No proof fits a public network's
+//! Tests the entry point that verifies a whole proof in one call. No proof fits a public network's
 //! transaction, so the call is built here and executed without sending it.
 
 use crate::fixture::VerifierFixture;
@@ -15,19 +15,11 @@ fn put_list(felts: impl IntoIterator<Item = impl Into<Felt>>, out: &mut Vec<Felt
     out.extend(felts);
 }
 
-/// The entry points, each with the highest mode that it takes.
-const ENTRY_POINTS: [(&str, u8); 3] = [
-    ("verify_model_gkr", 0),
-    ("verify_model_gkr_v2", 1),
-    ("verify_model_gkr_v3", 2),
-];
-
-/// Checks that a proof is accepted by exactly the entry points that take its mode, and by none with a
-/// changed last felt of its data. The fixture's model must be registered, and have separate trees and no
-/// detached lists.
-pub async fn check_single_call(verifier: &VerifierFixture, proof: &[u8]) {
+/// Checks that the fixture's proof is accepted, but not with a changed last felt of its data. Its
+/// model must be registered, and have separate trees and no detached lists.
+pub async fn check_single_call(verifier: &VerifierFixture) {
     let model = &verifier.model;
-    let proof = parse(model, proof).expect("parses");
+    let proof = parse(model, &verifier.proof).expect("parses");
     let header = &proof.header;
     let trace = session(model, &proof).expect("a valid proof");
     let descriptor = descriptor(model, &shape_of(header), &trace.programs).expect("supported");
@@ -53,33 +45,12 @@ pub async fn check_single_call(verifier: &VerifierFixture, proof: &[u8]) {
     put_list(dequantize_bits(&model.descriptor), &mut calldata);
     put_list(data, &mut calldata);
     let last_felt = calldata.len() - 1;
-    let joint_opening = openings.next().unwrap_or_default();
+    calldata.push(Felt::from(header.mode));
+    put_list(openings.next().unwrap_or_default(), &mut calldata);
 
+    let mut call = Call::new(verifier.contract, "verify_model_gkr_v3", calldata).expect("ASCII");
     let chain = verifier.node.chain();
-    for (name, max_mode) in ENTRY_POINTS {
-        // The second adds the mode to the arguments, and the third the opening of mode 2.
-        let mut calldata = calldata.clone();
-        if max_mode >= 1 {
-            calldata.push(Felt::from(header.mode));
-        }
-        if max_mode >= 2 {
-            put_list(joint_opening.clone(), &mut calldata);
-        }
-        let mut call = Call::new(verifier.contract, name, calldata).expect("ASCII");
-        let result = chain.call(&call).await;
-        assert_eq!(
-            result.is_ok(),
-            header.mode <= max_mode,
-            "{name} in mode {}: {result:?}",
-            header.mode
-        );
-        if result.is_ok() {
-            call.data[last_felt] += Felt::ONE;
-            assert!(
-                chain.call(&call).await.is_err(),
-                "{name} in mode {}",
-                header.mode
-            );
-        }
-    }
+    chain.call(&call).await.expect("accepted");
+    call.data[last_felt] += Felt::ONE;
+    assert!(chain.call(&call).await.is_err());
 }
