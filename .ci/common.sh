@@ -101,7 +101,6 @@ wiring_of_keys() {
 # fidelity is measured, `sample` or `full`.
 published_demo() {
     local folder="$OBELYSK_PUBLISHED/smollm2" question="Which planet is known as the red planet?"
-    [[ -d $OBELYSK_PUBLISHED/gpt2 ]] || missing "GPT-2 could not be fetched" || return 1
     [[ -d $folder ]] || with_timeout 10m "$obelysk" model fetch smollm2 --out "$folder" ||
         { missing "SmolLM2 could not be fetched"; return; }
     # Use a separate home folder, because other steps run concurrently.

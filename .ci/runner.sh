@@ -1,6 +1,6 @@
 # Usage: runner.sh TIER PROGRAM ARGUMENT…
 # Cargo's test runner in `.ci/run` and `.ci/long`, which reports skipped and failed tests. The tier `default` runs what
-# `cargo test` runs. The tiers `ci` and `long` run the tests that are marked `#[ignore = "TIER: reason"]`.
+# `cargo test` runs. The tiers `slow` and `long` run the tests marked `#[ignore = "TIER"]` or `#[ignore = "TIER: reason"]`.
 # With CI_SHARE=I/N, only every Nth of those tests runs, so that the shares 1/N to N/N together run each test once.
 # shellcheck shell=bash
 set -euo pipefail
@@ -15,7 +15,7 @@ if [[ $tier != default ]]; then
     [[ -n $names ]] || exit 0
     # The harness prints a test's reason only when it passes over the test.
     mapfile -t selected <<<"$names"
-    names=$("$1" --exact "${selected[@]}" | sed -n "s/^test \([^ ]*\) .* ignored, $tier: .*/\1/p")
+    names=$("$1" --exact "${selected[@]}" | sed -n "s/^test \([^ ]*\) .* ignored, $tier\(: .*\)\{0,1\}$/\1/p")
     [[ -n $names ]] || exit 0
     mapfile -t selected <<<"$names"
     set -- "$1" --ignored --exact "${selected[@]}"

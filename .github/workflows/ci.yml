@@ -1,4 +1,4 @@
-# Runs the same checks as a local `.ci/run lints` and `.ci/run`.
+# Runs the same checks as a local `.ci/run lints`, `.ci/run` and `.ci/run slow`.
 name: CI
 
 on:
@@ -32,6 +32,10 @@ jobs:
   ci:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        part: ["", slow]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -42,4 +46,4 @@ jobs:
           path: ~/.cache/obelysk-ci
           key: obelysk-ci-${{ runner.os }}-${{ runner.arch }}-${{ github.sha }}
           restore-keys: obelysk-ci-${{ runner.os }}-${{ runner.arch }}-
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.part }}

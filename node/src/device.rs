@@ -532,6 +532,7 @@ pub(crate) mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_gpu_that_miscalculates_a_forward_pass_fails_and_is_lost() {
         let temp_dir = tempfile::tempdir().expect("folder");
         let model =
@@ -568,6 +569,7 @@ pub(crate) mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_warmed_up_gpu_runs_an_item_of_the_calibration() {
         let temp_dir = tempfile::tempdir().expect("folder");
         let model =
@@ -586,6 +588,7 @@ pub(crate) mod tests {
     const TWIDDLE_BYTES: usize = 1 << 16;
 
     #[test]
+    #[ignore = "slow"]
     fn a_full_gpu_drops_cached_values_and_retries() {
         let temp_dir = tempfile::tempdir().expect("folder");
         let model =

@@ -188,6 +188,7 @@ fn families() -> Vec<(IntegerModel, Vec<usize>)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_family_continues_any_prefix_of_a_state_that_a_forward_pass_restored() {
     for (model, sizes) in families() {
         let model = register(model, &sizes, 1);
@@ -249,6 +250,7 @@ fn decodings(model: &JointModel, prompt: &[u32]) -> Vec<Answer> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cutting_an_answer_changes_neither_its_verdict_nor_its_checkpoint() {
     let model = smallest_model(1);
     for answer in sample(3, decodings(&model, &random_ids(5, 3))) {

@@ -90,6 +90,7 @@ fn a_late_link_has_more_than_108_bits_but_not_110() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_longest_text_is_proved_even_if_all_its_keys_are_equal() {
     // Equal keys all step at once, which gives the largest slacks.
     let mut flat = with_fine_attention(long_model());
@@ -155,6 +156,7 @@ fn files() -> [(&'static str, Vec<u8>); 5] {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_prover_gives_the_golden_proofs_with_fine_attention() {
     for (name, bytes) in files() {
         let golden = fs::read(format!("{GOLDEN}/fine-1/{name}")).unwrap();

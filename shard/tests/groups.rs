@@ -66,6 +66,7 @@ pub fn int16_toy(layers: usize) -> IntegerModel {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_kind_of_model_has_the_same_bytes_on_any_number_of_devices() {
     let int8 = with_cheap_code(toy::decoder(&decoder::toys::toys()[0]));
     let int8_input = decoder::toys::input(&int8, &[(2, 2)], 0);

@@ -55,6 +55,7 @@ fn restore(model: &JointModel, checkpoint: &Checkpoint) -> TextState {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cuts_change_no_checkpoint_and_a_forward_pass_restores_it() {
     let model = separate_groups();
     let answer = sampled(&model, &random_ids(140, 1), 60);

@@ -112,6 +112,7 @@ fn indexed_links_give_the_checkpoint_of_any_other_cuts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_few_rows_of_many_heads_keep_the_cells_of_their_own_block() {
     let many_heads = Int16Toy {
         group: 16,
@@ -147,6 +148,7 @@ fn model_with_features(window: u32, blowup_log: u8) -> JointModel {
 }
 
 #[test]
+#[ignore = "slow"]
 fn layer_features_work_with_indexed_scores_on_any_number_of_devices() {
     let model = model_with_features(3500, 1);
     let rows = 4000..4301;
@@ -224,6 +226,7 @@ fn files() -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_prover_gives_the_golden_indexed_proofs() {
     for (path, bytes) in files() {
         let golden = fs::read(format!("{GOLDEN}/{path}")).unwrap();

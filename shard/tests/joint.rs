@@ -187,6 +187,7 @@ fn assert_resumes_from_every_checkpoint<S: HashSuite>() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_interrupted_registration_resumes_to_the_same_tree() {
     assert_resumes_from_every_checkpoint::<Blake2s>();
     assert_resumes_from_every_checkpoint::<Poseidon252>();

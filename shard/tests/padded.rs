@@ -75,6 +75,7 @@ fn with_scale(toy: Int16Toy) -> Int16Toy {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_kind_of_model_satisfies_the_gates_of_its_classes() {
     let toy = with_scale(toys()[0]);
     let features = [latent_features(&toy), all_features(&toy)];

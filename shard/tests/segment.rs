@@ -111,6 +111,7 @@ fn prove_and_verify_segments<B: Backend>(backend: &B, layers: usize, ids: &[u32]
 }
 
 #[test]
+#[ignore = "slow"]
 fn toy_segments_verify() {
     // The end-to-end tests compare both backends at these lengths.
     for ids in [&[1u32, 2, 3][..], &[4, 5, 6, 7], &[9]] {

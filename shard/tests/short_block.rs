@@ -37,6 +37,7 @@ fn every_kind_of_layer() -> JointModel {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_kind_of_layer_is_proved_with_every_size_of_short_block() {
     let lengths: [&[(u32, u32)]; 6] = [
         &[(64, 2)],
@@ -151,6 +152,7 @@ fn test_vectors() -> [(&'static str, &'static str, JointModel, PublicInput); 3] 
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_prover_gives_the_golden_proofs_with_short_blocks() {
     for (folder, file, model, input) in test_vectors() {
         let golden = fs::read(format!("../../tests/golden/reference-1/{folder}/{file}")).unwrap();

@@ -62,6 +62,7 @@ impl Steps for ChosenWeights {
 }
 
 #[test]
+#[ignore = "slow"]
 fn forging_a_weight_is_rejected() {
     let projection = |name: &str| vec![format!("{name}.0.acc")];
     let branch = |name: &str| vec![format!("{name}.0.0.high"), format!("{name}.0.0.low")];
@@ -281,6 +282,7 @@ fn pair_weights(case: &Case, trace: &Int16Trace, l: usize, pair: AttentionPair) 
 }
 
 #[test]
+#[ignore = "slow"]
 fn attending_to_a_masked_key_is_rejected() {
     // Rows 0..4 are the first sequence and 4..6 the second, which padding rows 6 and 7 continue.
     // The second layer has a sliding window of 2.

@@ -350,6 +350,7 @@ fn forging_the_header_is_rejected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_value_that_a_proof_claims_is_checked() {
     let take_claim_lists = |p: &mut Proof, segment: usize| {
         let product = &mut p.segments[segment].claims.product;

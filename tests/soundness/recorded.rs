@@ -295,6 +295,7 @@ fn a_steps_output_names_all_that_its_group_shares() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_join_needs_proofs_of_its_own_groups_with_its_own_claim() {
     let header = HONEST.proof().header;
     let prove_group = |header: &Header, group| {

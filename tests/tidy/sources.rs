@@ -296,7 +296,8 @@ fn contracts_use_obelysk_bounded_for_loops_and_casts() {
 #[test]
 fn every_ignored_test_has_a_tier_or_is_a_tool() {
     let reasons = [
-        "ci: ",
+        "slow\"",
+        "slow: ",
         "long: ",
         "writes ",
         "benchmark",

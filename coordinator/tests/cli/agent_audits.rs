@@ -55,6 +55,7 @@ fn an_audit_accepts_schemas_whose_doubles_drift_when_they_are_parsed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_call_that_a_stop_sequence_cuts_off_is_marked() {
     let home = scripted_home();
     let server = Server::start(&home, &[]);

@@ -103,7 +103,6 @@ fn assert_is_audited_and_verified(home: &TestHome) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn calls_and_content_follow_their_schemas_and_are_verified_and_audited() {
     let home = scripted_home();
     let server = Server::start(&home, &["--prove", "none"]);

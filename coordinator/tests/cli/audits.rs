@@ -534,7 +534,7 @@ fn one_audit_covers_completions_and_embeddings_of_several_models() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn forged_answers_and_failed_checks_are_shown_in_the_report() {
     let sandbox = shared_decoder_home();
     sandbox

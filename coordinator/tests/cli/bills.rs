@@ -156,7 +156,7 @@ fn stored_bills_of_format_1_are_read() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_turn_whose_server_restarts_before_its_proof_is_verified_and_billed_once() {
     let home = scripted_home();
     let key = home.run(&["key", "create", "buyer"]).expect(0).stdout;

@@ -105,7 +105,6 @@ fn start_token_check(bucket: SocketAddr, valid: Arc<Mutex<&'static str>>) -> Moc
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_cluster_goes_on_when_its_session_token_is_replaced() {
     let home = TestHome::with_toy();
     let runtime = tokio::runtime::Runtime::new().unwrap();

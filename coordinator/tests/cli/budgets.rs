@@ -35,7 +35,7 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_node_caches_codewords_in_the_space_that_its_models_leave() {
     let home = TestHome::empty();
     register_tiny(&home);

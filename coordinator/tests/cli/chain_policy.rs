@@ -124,6 +124,7 @@ fn submit_checks_its_limit_before_the_wrap_and_follows_the_price_and_the_nonce()
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rising_price_gives_a_node_no_further_nonce() {
     let machine = machine_with_key();
     let Some((chain, payment)) = start_chain("a_rising_price_gives_no_nonce", &machine) else {

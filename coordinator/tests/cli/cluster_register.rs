@@ -651,7 +651,6 @@ fn detached_registrations_run_side_by_side_and_outlive_the_coordinator() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_node_with_a_wrong_result_is_outvoted_and_named() {
     let cluster = Cluster::start();
     let damaged_mirror = cluster.start_mirror();
@@ -791,7 +790,6 @@ fn a_checkpoint_that_changes_ends_the_run_and_can_be_restored() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_commit_that_disappears_from_the_hub_is_reported() {
     let cluster = Cluster::start();
     let _nodes = [
@@ -890,7 +888,6 @@ fn one_node_is_enough_only_if_trusted_and_reads_a_bucket_without_its_key() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn tied_embeddings_and_learned_positions_match_local_registration() {
     let cluster = Cluster::start_with(Family::Gpt2, Options::for_family(Family::Gpt2));
     let _node = cluster.start_node("only", None, &[]);
@@ -902,7 +899,7 @@ fn tied_embeddings_and_learned_positions_match_local_registration() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn the_hub_token_reaches_nodes_only_on_request() {
     let cluster = Cluster::start_with(
         Family::Llama,

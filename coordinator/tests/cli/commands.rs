@@ -175,7 +175,7 @@ fn a_proof_for_another_model_is_reported_as_such() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn all_modes_of_format_2_work_locally_and_mode_0_on_a_node() {
     let sandbox = TestHome::empty();
     sandbox.register_format_2_toy("toy", 5);

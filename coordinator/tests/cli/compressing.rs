@@ -86,7 +86,7 @@ pub fn assert_fails(machine: &Machine, line: &str, code: i32, cause: &str) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn verify_derives_the_key_and_gives_the_verdict_of_the_original() {
     let machine = machine_with_key();
     let cache = machine.home.path("home/cache/keys");
@@ -286,7 +286,7 @@ pub fn publish(machine: &Machine, payment: &str) -> Value {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_compressed_proof_is_submitted_once_in_three_transactions() {
     let machine = machine_with_key();
     let Some((chain, payment)) = start_chain("a_compressed_proof_is_submitted_once", &machine)

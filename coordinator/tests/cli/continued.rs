@@ -44,7 +44,7 @@ fn follow_advice(home: &TestHome, proved: &RunOutput) -> RunOutput {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn steps_and_branches_verify_from_earlier_proofs_or_from_a_checkpoint() {
     let home = home_with(MODEL);
     let first = "--ids 9,8,7,6 --temperature 1 --seed 3 --continuable";
@@ -544,7 +544,7 @@ fn an_answer_with_more_tokens_and_masks_than_one_proof_is_proved_in_links() {
 }
 
 #[test]
-#[ignore = "ci: the stand-in GPU interprets a proof"]
+#[ignore = "slow: the stand-in GPU interprets a proof"]
 fn a_gpu_continues_a_proof_with_the_bytes_of_the_cpu() {
     let Some(machine) = stand_in() else { return };
     let home = TestHome::empty();

@@ -284,7 +284,6 @@ fn a_server_cannot_cheat_with_the_proof_of_a_conversation() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn ten_turns_are_proved_once_and_audited_one_by_one() {
     let home = decoder_home();
     let server = Server::start(&home, &PATIENT);
@@ -321,7 +320,7 @@ fn ten_turns_are_proved_once_and_audited_one_by_one() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn sampled_turns_share_the_proof_only_with_a_small_top_k() {
     let home = decoder_home();
     let server = Server::start(&home, &PATIENT);
@@ -378,6 +377,7 @@ fn sampled_turns_share_the_proof_only_with_a_small_top_k() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn retries_branches_and_other_users_get_proofs_that_cover_them() {
     let home = decoder_home();
     let server = Server::start(&home, &PATIENT);
@@ -493,6 +493,7 @@ fn the_turns_of_an_upstream_share_a_proof() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_released_client_gets_a_proof_of_each_turn() {
     let home = decoder_home();
     let server = Server::start(&home, &["--batch-wait", "1s"]);
@@ -533,6 +534,7 @@ fn a_released_client_gets_a_proof_of_each_turn() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_encrypted_conversation_survives_restarts_and_is_erased_with_any_turn() {
     let home = decoder_home();
     let server = Server::start(&home, &[&PATIENT[..], &["--encrypt-log"]].concat());
@@ -570,6 +572,7 @@ fn an_encrypted_conversation_survives_restarts_and_is_erased_with_any_turn() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn waiting_turns_do_not_fill_the_queue_and_sharing_can_be_turned_off() {
     let home = decoder_home();
     home.write("serve.toml", b"batch_wait_s = 3600\nmax_unproved = 4\n");
@@ -599,7 +602,6 @@ fn the_queue_limits_only_requests_that_need_a_proof() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_cluster_proves_the_same_conversation() {
     let home = decoder_home();
     let cluster = TestHome::empty();

@@ -42,7 +42,7 @@ fn has_warning(verdict: &Value, code: &str) -> bool {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn all_options_together_verify_only_if_the_caller_names_each() {
     let home = home_with(MODEL);
     let options = OPTIONS.map(|[own, _]| own);

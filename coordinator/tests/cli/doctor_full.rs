@@ -29,7 +29,7 @@ fn failed_checks(report: &Value) -> Vec<&str> {
 }
 
 #[test]
-#[ignore = "ci: runs every kernel on the stand-in GPU"]
+#[ignore = "slow: runs every kernel on the stand-in GPU"]
 fn a_healthy_gpu_passes_and_the_report_lists_every_kernel() {
     let Some(machine) = stand_in() else { return };
     let home = TestHome::empty();
@@ -101,6 +101,7 @@ fn a_wrong_kernel_fails_its_check_and_is_named() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_gpu_ends_the_checks_and_still_gets_a_report() {
     let Some(healthy) = stand_in() else { return };
     let home = TestHome::empty();

@@ -434,7 +434,7 @@ fn a_cluster_proves_served_answers() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn several_proofs_are_in_flight_on_a_cluster_up_to_the_limit() {
     let sandbox = shared_decoder_home();
     // The decoder's home folder is shared with other tests, and can hold the state of only one

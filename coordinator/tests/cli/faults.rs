@@ -132,7 +132,7 @@ fn spawn_client(sandbox: &TestHome, address: &str) -> Running {
 /// The nodes and the client connect through a relay that drops, duplicates, delays and reorders
 /// many packets.
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn packet_loss_duplication_and_reordering_do_not_change_the_proof() {
     let sandbox = TestHome::empty();
     // `row_log` is the log2 of the row length of the committed matrices. With this length a proof
@@ -254,7 +254,7 @@ fn can_mount() -> bool {
 /// A node whose disk is too small for a model logs the problem and stays in the cluster, while
 /// other nodes do the work. Given enough space, it fetches the model too.
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_node_that_runs_out_of_disk_while_fetching_reports_it_and_keeps_running() {
     if !can_mount() {
         return;

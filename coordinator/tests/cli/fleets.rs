@@ -242,7 +242,7 @@ fn the_sample_settings_do_not_limit_downloads_below_the_disk() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_fleet_that_is_too_small_is_told_what_would_do() {
     let small = "--gpu h100 --nodes 2 --gpus-per-machine 2";
     let starved = format!("{H100_MACHINE} --host-cores 16 --memory-gib 64 --disk-gib 100");
@@ -345,7 +345,7 @@ fn long_texts_are_estimated_and_continued_proofs_are_projected() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn capacity_and_price_follow_the_users_and_the_gpus() {
     let job = "--shape llama3-8b --layers 8 --groups 4 --jobs 4";
     let priced = |gpu| format!("--gpu {gpu} --nodes 4 --gpus-per-machine 4 --price 3.6");

@@ -395,7 +395,7 @@ fn the_library_proves_the_scores_that_it_measured() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_benchmark_is_proved_in_parts_resumed_and_verified_against_its_questions() {
     let home = home_with(MODEL);
     let question =

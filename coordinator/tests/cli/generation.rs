@@ -457,7 +457,6 @@ fn passes_of_a_long_batch_give_the_local_proof() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn generation_and_scoring_survive_a_killed_stage_and_a_restarted_coordinator() {
     let registrar = registrar_home();
     let request = ["--ids", "5,6,7", "--max-tokens", "120", "--ignore-eos"];
@@ -538,7 +537,7 @@ fn cluster_with_a_liar() -> Cluster {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_lying_stage_is_quarantined_and_the_other_nodes_take_over() {
     let cluster = cluster_with_a_liar();
     let prove = [

@@ -58,7 +58,6 @@ fn move_template(home: &TestHome) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn suppressed_tokens_are_never_generated_and_the_earlier_id_stays_usable() {
     let home = checkpoint();
     register(&home, "plain", &[]).expect(0);
@@ -149,7 +148,7 @@ fn an_end_token_and_a_template_that_only_other_files_have_are_obeyed() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_stored_proof_of_a_misread_model_verifies_by_its_published_name() {
     let publisher = checkpoint();
     move_template(&publisher);
@@ -245,7 +244,6 @@ fn a_new_family_gets_fine_attention_and_calibrates_on_chats() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_padded_proof_may_have_a_suppressed_token_anywhere_in_its_prompt() {
     let home = checkpoint();
     set_settings(

@@ -162,7 +162,7 @@ fn a_process_whose_driver_stays_blocked_exits() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn broken_multicast_is_avoided_or_named() {
     let Some(machine) = stand_in() else { return };
     let machine = machine

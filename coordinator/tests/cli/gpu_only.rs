@@ -55,7 +55,7 @@ fn assert_gpu_proof_matches(home: &TestHome, machine: &StandIn, on_cpu: &Value) 
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn public_weights_give_the_bytes_of_the_cpu() {
     let Some(machine) = stand_in() else { return };
     let home = home_with_checkpoint();

@@ -100,7 +100,7 @@ fn sampled() -> Value {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn an_agent_takes_verified_steps_behind_the_proxy_against_a_plain_serve() {
     let Some(machine) = stand_in() else { return };
     let home = quick_home();
@@ -167,7 +167,6 @@ fn an_unusable_gpu_leaves_the_work_to_the_cpu_unless_it_was_demanded() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn one_use_of_a_token_admits_the_usable_gpus_of_one_machine() {
     let Some(machine) = stand_in() else { return };
     let machine = machine.with(Setting::Gpus, 3).with(Setting::OccupiedGpu, 1);

@@ -274,7 +274,6 @@ fn follow_guides(with_pocket: bool) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn the_guides_work_with_a_toy_model() {
     follow_guides(false);
 }
@@ -314,7 +313,6 @@ fn arguments(line: &str) -> Vec<String> {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn the_commands_of_the_manual_parse() {
     let home = TestHome::empty();
     // The parser reads from left to right, so it reports a bad argument before it prints the help.

@@ -63,7 +63,7 @@ fn register_hidden_model_with_separate_trees() -> TestHome {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn hidden_weights_without_groups_are_proved_locally_and_verified_with_only_the_registration() {
     let sandbox = register_hidden_model_with_separate_trees();
     let prove = |extra_args: &[&str]| {
@@ -368,6 +368,7 @@ fn a_cluster_that_was_given_hidden_weights_proves_what_is_permitted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn renewal_keeps_the_layer_groups_and_links_them() {
     let sandbox = register_hidden_model();
     let run = |command: &str| {
@@ -394,7 +395,6 @@ fn renewal_keeps_the_layer_groups_and_links_them() {
 const SECRET_PROMPT: &str = "The code is zebra";
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_hidden_text_is_revealed_only_with_its_opening() {
     let sandbox = register_hidden_model();
     let prove = |extra_args: &[&str]| {
@@ -672,7 +672,7 @@ fn a_hidden_registration_does_not_identify_the_weights() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn hidden_models_with_biases_give_the_same_tokens_as_public_ones() {
     let sandbox = TestHome::empty();
     for (name, family) in [("gpt2", Family::Gpt2), ("qwen2", Family::Qwen2)] {
@@ -734,7 +734,7 @@ fn hidden_models_with_biases_give_the_same_tokens_as_public_ones() {
 /// While no node is proving, only one permit is reserved, however often and for whichever answers
 /// the job is retried. No two batches share a permit.
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn serve_neither_wastes_permits_nor_uses_one_twice() {
     let sandbox = TestHome::empty();
     write_checkpoint(&sandbox, "source", Family::Llama);
@@ -814,7 +814,7 @@ fn serve_neither_wastes_permits_nor_uses_one_twice() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn the_last_proofs_lose_no_opening_and_no_answer() {
     let sandbox = register_hidden_model();
     let run = |line: &str| sandbox.run(&Vec::from_iter(line.split(' ')));

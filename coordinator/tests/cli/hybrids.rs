@@ -84,7 +84,7 @@ fn run_agent(owner: &Machine, prover_flags: &str, sampling: &Value) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn an_agents_steps_verify_strictly_through_the_proxy_and_inherit() {
     run_agent(&owner(), "", &json!({}));
 }
@@ -118,7 +118,7 @@ fn zeros(tokens: usize) -> String {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_proof_and_its_checkpoint_are_the_same_parent_and_show_their_slots() {
     let owner = owner();
     let first = owner.run(&format!("prove {} --continuable --out a.obk", zeros(65)));

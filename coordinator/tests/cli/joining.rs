@@ -208,7 +208,7 @@ fn joining_leaks_no_secret_to_logs_or_process_lists() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn an_unlimited_token_admits_nodes_until_it_is_revoked() {
     let sandbox = TestHome::with_toy();
     let coordinator = start_coordinator(&sandbox);
@@ -254,7 +254,7 @@ fn an_unlimited_token_admits_nodes_until_it_is_revoked() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn admin_commands_drain_evict_and_revoke() {
     let sandbox = TestHome::with_toy();
     let _coordinator = start_coordinator(&sandbox);

@@ -44,6 +44,7 @@ fn prove_in_audit(home: &TestHome) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_options_and_strict_tools_are_obeyed_together_and_no_other_request_fits() {
     let home = scripted_home();
     let server = Server::start(&home, &[]);
@@ -282,6 +283,7 @@ fn an_audit_notices_that_a_large_top_k_was_dropped() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_answer_that_the_server_cut_or_seeded_is_rejected_with_or_without_the_response() {
     let home = scripted_home();
     let server = Server::start(&home, &["--max-tokens", "4"]);

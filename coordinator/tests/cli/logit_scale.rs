@@ -22,7 +22,7 @@ fn warns(output: RunOutput) -> bool {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_registrars_scale_passes_a_tolerance_only_with_a_warning() {
     let home = TestHome::empty();
     for folder in ["published", "honest", "scaled"] {

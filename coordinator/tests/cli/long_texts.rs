@@ -177,7 +177,7 @@ fn refusal(server: &Server, tokens: usize, is_continued: bool) -> String {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn each_limit_on_a_text_names_the_way_past_it() {
     let home = home_with_checkpoint();
     run(&home, "model register checkpoint --name tiny").expect(0);

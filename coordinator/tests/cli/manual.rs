@@ -63,7 +63,6 @@ fn options(help: &str) -> Vec<&str> {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn every_command_has_a_page_with_all_its_options() {
     let sandbox = TestHome::empty();
     let result = sandbox
@@ -118,7 +117,6 @@ fn every_command_has_a_page_with_all_its_options() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn every_shell_completes_every_command_and_option() {
     let sandbox = TestHome::empty();
     // Most options belong to several commands, and a script is searched only once for each.

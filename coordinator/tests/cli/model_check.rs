@@ -143,7 +143,7 @@ impl ReceivedRegistration {
 const ALL_PASSED: [&str; 0] = [];
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn registrations_of_earlier_releases_are_confirmed() {
     let sandbox = TestHome::empty();
     write_checkpoint(&sandbox, Family::Llama, &Options::for_family(Family::Llama));

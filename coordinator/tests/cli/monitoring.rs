@@ -79,7 +79,7 @@ fn missing_metrics(metrics: &str) -> Vec<&'static str> {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn sizes_owners_unfit_nodes_cancellations_and_timelines_are_reported() {
     let home = TestHome::with_toy();
     let coordinator = start_coordinator_with(&home, "");
@@ -204,6 +204,7 @@ fn a_failed_job_is_a_problem_and_its_error_says_so_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn status_shows_the_margin_and_the_disk_of_every_coordinator() {
     let home = TestHome::empty();
     let admin = "c1/admin.toml";

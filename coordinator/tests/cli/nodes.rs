@@ -243,7 +243,7 @@ fn a_job_for_a_model_that_the_coordinator_does_not_know_is_refused() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_proof_succeeds_despite_a_node_with_damaged_weights() {
     let sandbox = TestHome::with_toy();
     let local_proof = sandbox.prove(&["--ids", "2,7"], "alone.obk");

@@ -99,7 +99,7 @@ fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn operators_see_a_job_from_submission_to_proof_including_lost_nodes() {
     let sandbox = TestHome::with_toy();
     let coordinator = start_coordinator(&sandbox);

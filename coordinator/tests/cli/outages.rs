@@ -60,7 +60,6 @@ async fn silent_coordinators_cost_no_time() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 async fn a_clients_leader_queries_are_not_rate_limited() {
     let home = TestHome::empty();
     let _coordinator = coordinator(&home);

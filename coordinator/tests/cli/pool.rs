@@ -5,7 +5,6 @@ use crate::toy::{RunOutput, TestHome, assert_has_keys};
 use serde_json::Value;
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_wallet_is_made_and_opened_and_the_main_network_is_refused() {
     let sandbox = TestHome::empty();
     let run = |password: &str, line: &str| {

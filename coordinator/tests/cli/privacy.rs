@@ -50,7 +50,7 @@ fn requests_without_a_user_get_proofs_of_only_their_own_tokens() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn two_proxies_with_one_key_share_no_parent_and_each_keeps_its_chain() {
     let home = scripted_home();
     let server = Server::start(&home, &[]);
@@ -131,7 +131,6 @@ fn api_keys_get_no_proofs_of_weights_that_may_be_a_secret() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_model_that_the_hub_shows_to_everyone_needs_no_declaration() {
     let home = TestHome::empty();
     crate::hidden::write_checkpoint(&home, "source", Family::Llama);

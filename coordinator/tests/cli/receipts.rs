@@ -185,7 +185,6 @@ pub fn pointers(path: &str, value: &Value) -> Vec<String> {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn every_route_gives_receipts_that_pass_an_audit_and_fit_no_other_response() {
     let home = decoder_home();
     register_encoder(&home);
@@ -298,7 +297,6 @@ pub fn assert_changes_are_rejected(home: &TestHome, saved: &[Value]) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_server_that_sends_one_answer_and_logs_another_is_caught_from_one_receipt() {
     let home = decoder_home();
     let server = Server::start(&home, &["--prove", "none"]);

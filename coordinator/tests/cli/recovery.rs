@@ -50,7 +50,7 @@ fn submit_waiting_job(home: &TestHome, address: &str) -> Running {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_backup_restores_models_and_proofs_but_no_revoked_credential() {
     let home = TestHome::with_toy();
     let mut machine = Replica::new(STATE);
@@ -323,7 +323,7 @@ fn survive_a_full_disk(start: impl FnOnce(&TestHome) -> (Running, String)) {
 }
 
 #[test]
-#[ignore = "ci: needs root, and waits 20 s for the refusal"]
+#[ignore = "slow: needs root, and waits 20 s for the refusal"]
 fn a_full_disk_refuses_work_allows_deleting_and_needs_no_restart() {
     std::thread::scope(|scope| {
         scope.spawn(|| survive_a_full_disk(coordinator));

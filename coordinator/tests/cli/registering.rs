@@ -135,7 +135,6 @@ fn new_registrations_have_a_unique_output_and_existing_names_keep_their_format()
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_killed_registration_resumes_without_redoing_finished_layers() {
     let sandbox = TestHome::empty();
     write_checkpoint(
@@ -510,6 +509,7 @@ fn the_rotated_basis_survives_an_outlying_weight_and_is_recomputed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn extended_precision_is_kept_by_a_name_and_recomputed_from_a_bare_registration() {
     let sandbox = TestHome::empty();
     write_checkpoint(&sandbox, Family::Llama, &Options::for_family(Family::Llama));

@@ -404,7 +404,7 @@ fn leader_failover_during_a_proof_does_not_change_its_bytes() {
 }
 
 #[test]
-#[ignore = "ci: waits 15 s for the deletion"]
+#[ignore = "slow: waits 15 s for the deletion"]
 fn a_follower_keeps_only_the_model_and_the_proof_of_an_ended_job() {
     let home = TestHome::with_toy();
     let admin = "home/coordinator/admin.toml";

@@ -273,6 +273,7 @@ fn missing_stores_limits_and_funds_are_reported_before_proving() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nothing_is_called_stored_unless_the_service_confirms_it() {
     /// A kind of store, its response to each request, and the expected exit code and message.
     struct Case(&'static str, fn(&Request) -> Response, i32, &'static str);

@@ -115,7 +115,6 @@ fn the_built_in_model_is_unpacked_and_validated_for_a_registration() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_run_killed_in_every_step_produces_the_same_proof() {
     let uninterrupted = home_with_checkpoint();
     let killed = home_with_checkpoint();
@@ -173,7 +172,6 @@ fn a_run_killed_in_every_step_produces_the_same_proof() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_changed_file_reruns_its_step_and_all_later_steps() {
     let sandbox = shared_decoder_home();
     let args = [&RUN_ARGS[..], &["--model", "tiny", "--out", "changed"]].concat();
@@ -558,7 +556,6 @@ fn a_sampled_answer_is_reused_and_its_report_is_copied_to_a_store() {
 
 /// Uses a mock hub with a gated model, which requires accepting its licence.
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_hub_token_from_an_encrypted_file_is_sent_only_to_the_hub() {
     let sandbox = TestHome::empty();
     let hub = MockServer::start(|_| Response::new(403, "").header("x-error-code", "GatedRepo"));

@@ -132,6 +132,7 @@ fn the_sdk_a_cluster_and_the_command_give_the_same_proof_and_verdicts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_program_without_the_model_fetches_its_registration_and_proves_on_a_cluster() {
     let owner = TestHome::empty();
     let (owner_home, original) = register_tiny(&owner);
@@ -180,6 +181,7 @@ fn a_program_without_the_model_fetches_its_registration_and_proves_on_a_cluster(
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_example_of_hidden_weights_registers_once_and_reveals_its_prompt() {
     let sandbox = TestHome::empty();
     let source = write_tiny(&sandbox);

@@ -88,7 +88,7 @@ fn run_in_terminal(home: &TestHome, command: &str, replies: &[&str]) -> (bool, S
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_file_round_trips_only_with_the_right_passphrase() {
     let home = TestHome::empty();
     home.write(".env", ENV_FILE);
@@ -234,7 +234,6 @@ fn a_rotation_killed_mid_write_leaves_the_file_intact() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn encrypted_files_interoperate_with_age_in_both_directions() {
     if !age_is_installed("secrets") {
         return;

@@ -81,7 +81,7 @@ fn proofs_reach_110_bits_in_every_mode() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn proofs_reach_128_bits_with_the_same_bytes_on_a_cluster() {
     // The stored proof has separate trees.
     let sandbox = home_with_toy(Security::Bits128, Trees::Separate);
@@ -103,7 +103,7 @@ fn proofs_reach_128_bits_with_the_same_bytes_on_a_cluster() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn hidden_weights_are_stretched_in_proofs_and_links() {
     let sandbox = TestHome::empty();
     // Rows of this length need stretching for 110 bits, which grinds far less than 128.
@@ -345,7 +345,7 @@ fn default_registration(name: &str, level: Security) -> Registered {
 }
 
 #[test]
-#[ignore = "ci: builds the circuits of large presets"]
+#[ignore = "slow: builds the circuits of large presets"]
 fn worked_table_follows_from_the_formula() {
     let mut table = String::new();
     for name in ["smollm2", "llama3-8b", "llama3-70b"] {

@@ -39,6 +39,7 @@ fn sampling_request(fields: Value) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_derived_seed_is_accepted_only_for_the_clients_own_request() {
     let home = shared_decoder_home();
     let server = Server::start(&home, &["--state", "seeds-1", "--batch-wait", "1s"]);

@@ -40,7 +40,7 @@ fn value(metrics: &str, series: &str) -> f64 {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn metrics_and_readiness_follow_the_proofs_and_the_cluster() {
     let home = TestHome::empty();
     let registrar = shared_decoder_home();

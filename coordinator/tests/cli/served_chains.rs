@@ -190,7 +190,7 @@ fn strict_and_sampled_steps_cost_their_new_tokens_and_released_clients_get_forma
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_chain_on_a_cluster_outlives_a_node_a_leader_and_the_server() {
     let mut cluster = Cluster::start(3, "auto", "");
     cluster.add_nodes(2, None);
@@ -225,6 +225,7 @@ fn a_chain_on_a_cluster_outlives_a_node_a_leader_and_the_server() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_encrypted_chain_goes_on_after_a_restart_and_is_erased_with_its_ancestor() {
     let home = grouped_home();
     let tenant = || json!({ "cache_salt": "secret" });
@@ -272,6 +273,7 @@ fn an_encrypted_chain_goes_on_after_a_restart_and_is_erased_with_its_ancestor() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn tenants_inherit_only_the_public_prompt() {
     let home = grouped_home();
     let public = json!({ "model": "tiny", "prompt": first_prompt() });

@@ -98,7 +98,7 @@ fn is_proving(server: &Server) -> bool {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn an_agents_chain_crosses_servers_and_outlives_each_of_them_with_its_disk() {
     let Some(site) = Site::new(grouped_home()) else {
         return;
@@ -178,6 +178,7 @@ fn an_agents_chain_crosses_servers_and_outlives_each_of_them_with_its_disk() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_single_servers_folder_moves_into_the_bucket_and_is_erased_there_without_an_outage() {
     let Some(site) = Site::new(grouped_home()) else {
         return;
@@ -225,7 +226,7 @@ fn a_single_servers_folder_moves_into_the_bucket_and_is_erased_there_without_an_
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn servers_share_keys_quotas_demands_and_stored_responses_and_refuse_without_the_bucket() {
     let Some(mut site) = Site::new(crate::agents::scripted_home()) else {
         return;

@@ -37,7 +37,7 @@ fn signal_at_output(machine: &Machine, line: &str, signal: &str) -> ExitStatus {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_signal_ends_a_command_whose_cluster_job_is_done() {
     let mut cluster = Cluster::start(1, "auto", "");
     cluster.coordinators[0].home.register_toy("toy", 5);

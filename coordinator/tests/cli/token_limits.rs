@@ -31,6 +31,7 @@ fn ids(saved: &Value) -> Vec<u32> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_limit_is_obeyed_proved_and_audited() {
     let (home, server) = start();
     let plain = exchange(&server, CHAT, &request(json!({})));

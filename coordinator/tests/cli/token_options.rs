@@ -90,7 +90,6 @@ fn the_log_probabilities_of_a_response_are_the_proved_ones() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn top_k_and_top_p_are_obeyed_proved_and_audited() {
     let home = decoder_home();
     let server = Server::start(&home, &["--batch-wait", "1s"]);

@@ -21,7 +21,7 @@ fn outcomes<'a>(report: &'a Value, prefix: &str) -> Vec<&'a str> {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_cluster_over_tcp_matches_the_single_process_proof() {
     let home = TestHome::with_toy();
     let local_proof = home.prove(&["--ids", TOKEN_IDS], "alone.obk");

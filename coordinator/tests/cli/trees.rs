@@ -14,7 +14,6 @@ fn run(sandbox: &TestHome, command: &str) -> crate::toy::RunOutput {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_registration_keeps_its_trees_and_they_set_the_default_mode() {
     let sandbox = TestHome::empty();
     sandbox.save_integer_toy("integer", 5);
@@ -220,6 +219,7 @@ fn validate_assumes_the_layout_that_register_chooses() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn chain_cost_counts_groups_only_if_registered_for_the_contract() {
     let sandbox = TestHome::empty();
     sandbox.save_integer_toy("integer", 5);

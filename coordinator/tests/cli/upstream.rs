@@ -110,6 +110,7 @@ fn request(prompt: &str, max_tokens: usize) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_upstreams_answer_is_proved_after_a_restart_and_needs_a_tolerance() {
     let home = decoder_home();
     let upstream = InexactEngine::start(&home, Dialect::Vllm);

@@ -131,6 +131,7 @@ const EARLIER_WARNINGS: [&[&str]; 8] = [
 ];
 
 #[test]
+#[ignore = "slow"]
 fn logged_answers_of_earlier_levels_and_dialects_are_proved_verified_and_audited() {
     let home = home();
     copy_private_folder(&golden_path("levels-1"), &home.path(""));

@@ -310,6 +310,7 @@ async fn prove_with_garbage(commits_to_garbage: bool) -> Vec<Progress> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn garbage_in_dropped_rows_changes_no_proof_and_blames_no_receiver() {
     let events = prove_with_garbage(true).await;
     assert!(

@@ -176,6 +176,7 @@ async fn a_parent_that_was_proved_elsewhere_is_restored_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_hybrids_slots_are_restored_and_retained() {
     static HYBRID: LazyLock<IntegerModel> = LazyLock::new(|| {
         toy::hybrid(&Int16Toy {
@@ -208,6 +209,7 @@ async fn a_hybrids_slots_are_restored_and_retained() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_node_without_memory_for_states_restores_them_for_each_link() {
     let handle = FIXTURE.start().await;
     let engine =
@@ -244,6 +246,7 @@ async fn a_node_that_lies_about_the_parents_rows_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_node_that_commits_to_another_state_than_it_proves_is_named() {
     // The last group has no state at all.
     for (group, reason) in [(1, "prove/1"), (2, "has no state")] {
@@ -269,6 +272,7 @@ async fn a_node_that_commits_to_another_state_than_it_proves_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_false_checkpoint_fails_its_job_and_no_node_is_blamed() {
     let [first, second] = &*STEPS;
     let handle = FIXTURE.start().await;

@@ -92,6 +92,7 @@ async fn final_state(dialer: &mut Dialer, job: &str) -> JobState {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_small_job_overtakes_a_flood_at_the_highest_priority() {
     const FLOOD: u64 = 64;
     let cluster = Cluster::start().await;

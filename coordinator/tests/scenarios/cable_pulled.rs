@@ -5,7 +5,7 @@ use crate::fleet::{COORDINATOR, Fleet, machine};
 use std::time::Duration;
 
 #[test]
-#[ignore = "ci: needs root and network namespaces"]
+#[ignore = "slow: needs root and network namespaces"]
 fn pulling_any_cable_does_not_change_the_proof() {
     let Some(mut fleet) = Fleet::start(3) else {
         return;

@@ -8,7 +8,7 @@ use std::time::Duration;
 const HOUR_SECONDS: i64 = 3600;
 
 #[test]
-#[ignore = "ci: needs root and network namespaces"]
+#[ignore = "slow: needs root and network namespaces"]
 fn a_leader_whose_clock_jumps_steps_down_and_no_node_is_lost() {
     let Some(mut cluster) = ReplicatedCluster::start_with_equipment(3, 3, Equipment::OwnClocks)
     else {

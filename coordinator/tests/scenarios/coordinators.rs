@@ -113,7 +113,7 @@ fn losing_the_leader_does_not_change_the_proof() {
 }
 
 #[test]
-#[ignore = "ci: needs root and network namespaces"]
+#[ignore = "slow: needs root and network namespaces"]
 fn a_leader_whose_port_is_closed_hands_over() {
     let Some(mut cluster) = ReplicatedCluster::start(3, 1) else {
         return;

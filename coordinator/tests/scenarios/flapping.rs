@@ -4,7 +4,7 @@ use crate::fleet::{Fleet, machine};
 use std::time::Duration;
 
 #[test]
-#[ignore = "ci: needs root and network namespaces"]
+#[ignore = "slow: needs root and network namespaces"]
 fn a_flapping_link_only_delays_the_job() {
     let Some(fleet) = Fleet::start(2) else { return };
     let local_proof = fleet.prove_locally();

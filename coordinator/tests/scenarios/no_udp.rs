@@ -63,7 +63,7 @@ fn start_coordinator(lab: &Lab, folder: &TempDir, name: &str) -> (Process, Strin
 }
 
 #[test]
-#[ignore = "ci: needs root and network namespaces"]
+#[ignore = "slow: needs root and network namespaces"]
 fn machines_without_udp_join_and_submit_over_tcp() {
     let Some(lab) = Lab::create(4) else { return };
     lab.drop_udp(DROPS_UDP);

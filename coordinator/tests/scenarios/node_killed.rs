@@ -3,7 +3,7 @@
 use crate::fleet::Fleet;
 
 #[test]
-#[ignore = "ci: needs root and network namespaces"]
+#[ignore = "slow: needs root and network namespaces"]
 fn killing_a_node_in_any_phase_yields_the_same_proof() {
     let Some(mut fleet) = Fleet::start(4) else {
         return;

@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, TryRecvError};
 use std::time::Duration;
 
 #[test]
-#[ignore = "ci: needs root and network namespaces"]
+#[ignore = "slow: needs root and network namespaces"]
 fn a_node_that_is_twenty_times_slower_yields_the_same_proof() {
     let Some(fleet) = Fleet::start(3) else { return };
     let expected_proof = fleet.prove_locally();

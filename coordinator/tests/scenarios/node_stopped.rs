@@ -4,7 +4,7 @@
 use crate::fleet::Fleet;
 
 #[test]
-#[ignore = "ci: needs root and network namespaces"]
+#[ignore = "slow: needs root and network namespaces"]
 fn a_suspended_node_does_not_block_the_job_and_can_resume() {
     let Some(mut fleet) = Fleet::start(2) else {
         return;

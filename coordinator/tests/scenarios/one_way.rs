@@ -3,7 +3,7 @@
 use crate::fleet::{COORDINATOR, Fleet, machine};
 
 #[test]
-#[ignore = "ci: needs root and network namespaces"]
+#[ignore = "slow: needs root and network namespaces"]
 fn a_one_way_partition_counts_as_a_lost_connection() {
     let Some(mut fleet) = Fleet::start(2) else {
         return;

@@ -3,7 +3,7 @@
 use crate::fleet::{Fleet, machine};
 
 #[test]
-#[ignore = "ci: needs root and network namespaces"]
+#[ignore = "slow: needs root and network namespaces"]
 fn a_slow_link_is_not_treated_as_a_fault() {
     let Some(fleet) = Fleet::start(3) else { return };
     let expected_proof = fleet.prove_locally();

@@ -192,6 +192,7 @@ fn assert_hidden_weights_use_the_first_gpu(group: &TestEngine, dir: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_group_gives_the_outputs_of_the_cpu() {
     let [public, hidden] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let Some(device) = emulated_device(

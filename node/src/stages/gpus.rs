@@ -287,6 +287,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_stage_runs_in_its_share_of_the_gpu_or_falls_back() {
         let folder = tempfile::tempdir().expect("folder");
         let Some(device) = crate::device::tests::emulated_device(folder.path(), "") else {

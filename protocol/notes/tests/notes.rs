@@ -120,6 +120,7 @@ fn naive_root(leaves: &[Digest]) -> Digest {
 }
 
 #[test]
+#[ignore = "slow"]
 fn roots_and_paths_match_a_naive_tree_over_a_thousand_appends() {
     let leaves: Vec<Digest> = (0..2000)
         .map(|i| if i % 14 == 1 { Digest::ZERO } else { digest(i) })

@@ -35,6 +35,7 @@ fn assert_has_columns_of<S: HashSuite>(recording: &Recording, key: &Key, proof: 
 }
 
 #[test]
+#[ignore = "slow"]
 fn compressing_proves_the_groups_and_gives_the_last_step_its_stored_columns() {
     let registered = Registered::read(&golden("classifier-1/registered.obr")).unwrap();
     let model = &registered;
@@ -61,6 +62,7 @@ fn compressing_proves_the_groups_and_gives_the_last_step_its_stored_columns() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_wrap_has_its_stored_columns() {
     let proof = CompressedProof::read(&golden("compressed-1/classifier.obk")).unwrap();
     let wrap = golden("compressed-1/classifier.wrap");

@@ -353,6 +353,7 @@ fn sampling_sections(input: u32) -> Sections {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sections_with_sampling_gates_are_joined_only_if_they_agree_about_their_link() {
     let prove_section = |input, section| {
         let recording = sampling_sections(input).record(section).unwrap();

@@ -68,6 +68,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_small_circuit_is_proved_like_the_wrap() {
         let recording = workload::record(1, 1, 1).unwrap();
         let output = *recording.output();

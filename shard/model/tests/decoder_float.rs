@@ -83,6 +83,7 @@ fn check_against_reference(case: &str, folder: &Path, token_count: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn llama_agrees_with_candle() {
     let base = Options::for_family(Family::Llama);
     for (case, options) in [
@@ -341,6 +342,7 @@ fn mistral_agrees_with_candle_and_the_formulas() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn phi3_agrees_with_candle_and_the_formulas() {
     let base = Options::for_family(Family::Phi3);
     let wide = Options {

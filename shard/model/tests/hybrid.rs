@@ -66,6 +66,7 @@ fn quantise(folder: &Path, plan: &Plan) -> (IntegerModel, DecoderFidelity) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_trained_hybrid_keeps_its_fidelity_in_either_basis_and_precision() {
     let folder = trained_with_short_texts();
     let original = read_plan(folder.path());

@@ -86,6 +86,7 @@ fn integer_models_of_all_families_follow_their_float_models() {
 
 /// The same metrics are far off when one of the family's settings is lost during conversion.
 #[test]
+#[ignore = "slow"]
 fn a_lost_setting_is_detected() {
     let without_norm_offset =
         checkpoint_with(Family::Gemma2, 1, &options(Family::Gemma2), |graph| {

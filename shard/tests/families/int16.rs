@@ -58,6 +58,7 @@ fn prove_and_verify(model: IntegerModel) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn qwen3_and_gemma2_are_proved_with_int16_weights() {
     for family in [Family::Qwen3, Family::Gemma2] {
         let quantise = |options, hidden_weights| {
@@ -75,6 +76,7 @@ fn qwen3_and_gemma2_are_proved_with_int16_weights() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_variant_is_proved_from_its_published_folder() {
     for variant in sample(3, Variant::ALL) {
         prove_variant(variant);
@@ -82,6 +84,7 @@ fn every_variant_is_proved_from_its_published_folder() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn gemma4_and_deepseek_are_proved() {
     prove_variant(Variant::Gemma4);
     prove_variant(Variant::DeepSeekV3);
@@ -144,6 +147,7 @@ fn import_sliced(folder: &Path) -> ImportedModel {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_sliced_dense_model_is_proved() {
     let folder = tempfile::tempdir().unwrap();
     let family = Family::Qwen2;
@@ -154,6 +158,7 @@ fn a_sliced_dense_model_is_proved() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sliced_experts_route_alike_and_are_proved() {
     let folder = tempfile::tempdir().unwrap();
     let variant = Variant::GptOss;

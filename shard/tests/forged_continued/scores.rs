@@ -291,6 +291,7 @@ impl IndexKernels<Simd> for LyingKernels {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_forger_that_does_not_cheat_writes_the_provers_bytes() {
     let honest = WITNESS.prove(Some(&PARENT));
     let verdict = verdict(&honest.bytes, &[&PARENT.checkpoint]).unwrap();
@@ -301,6 +302,7 @@ fn a_forger_that_does_not_cheat_writes_the_provers_bytes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn false_weights_contradict_the_histogram_or_the_indices() {
     for (lie, expected) in [
         (Lie::Claims, WEIGHTS),
@@ -340,6 +342,7 @@ fn errors_must_not_cancel_between_trees() {
 
 /// The second proof would be accepted if beta did not depend on the histogram.
 #[test]
+#[ignore = "slow"]
 fn a_histogram_cannot_hide_a_false_claim_at_an_expected_beta() {
     let rehearsal = LyingKernels::new(Lie::Histogram, exchanged_weights());
     rehearsal.prove(&WITNESS);
@@ -375,6 +378,7 @@ fn a_fine_layer_must_not_have_standard_weights() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_index_outside_the_table_cannot_count_as_one_inside() {
     for (index, counted_as) in [(-1, 0), ((1 << EXP_LOG) + 5, 5)] {
         let mut witness = WITNESS.clone();
@@ -392,6 +396,7 @@ fn an_index_outside_the_table_cannot_count_as_one_inside() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_index_must_be_a_leaf_and_a_row_of_the_histogram() {
     assert_eq!(
         error_in_first_layer(&LyingKernels::forge(Lie::ShortHistogram)),
@@ -405,6 +410,7 @@ fn every_index_must_be_a_leaf_and_a_row_of_the_histogram() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_longer_histogram_changes_only_the_bytes() {
     let [honest, longer] = [
         WITNESS.prove(Some(&PARENT)),
@@ -455,6 +461,7 @@ fn the_trees_must_have_their_depths_and_true_sums() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_histogram_must_be_committed_and_ground_before_its_challenges() {
     let lazy = ScoreCheat {
         grinds: false,
@@ -505,6 +512,7 @@ fn the_histogram_must_be_committed_and_ground_before_its_challenges() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_index_must_follow_from_its_score() {
     // A far key keeps the weight 0, so only its range check fails.
     for block in [FIRST_PAGE, "score.0.0.0.index"] {
@@ -518,6 +526,7 @@ fn an_index_must_follow_from_its_score() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_masked_index_and_both_slacks_have_one_value() {
     let masked_key = INHERITED % PAGE_TOKENS;
     for (name, cell) in [

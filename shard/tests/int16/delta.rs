@@ -23,6 +23,7 @@ pub fn slices([heads, kv_heads, head_dim]: [u32; 3]) -> [LayerFeatures; HYBRID_S
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_delta_slice_verifies_for_any_shape_and_batch() {
     let toy = Int16Toy {
         biases: true,

@@ -15,6 +15,7 @@ use obelysk_shard::local::{draw_seed, prove};
 use obelysk_test_support::sample;
 
 #[test]
+#[ignore = "slow"]
 fn proofs_verify_for_every_option_and_row_count() {
     let backend = Simd::default();
     for (index, toy) in sample(3, toys().into_iter().enumerate()) {

@@ -88,6 +88,7 @@ fn each_feature_verifies_alone() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_features_verify_together_for_any_shape_and_length() {
     for (toy, tokens) in toys().iter().zip([1, 2, 130, 17]) {
         let mut features = all_features(toy);

@@ -127,6 +127,7 @@ fn assert_rejected(
 }
 
 #[test]
+#[ignore = "slow"]
 fn hidden_tokens_are_absent_from_the_proof_and_can_be_opened() {
     let sampled = Int16Toy {
         layers: 1,

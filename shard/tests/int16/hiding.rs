@@ -350,6 +350,7 @@ fn changing_any_part_of_a_padded_proof_invalidates_it() {
 
 /// These provers are honest in every other step; the equations between padded values reject them.
 #[test]
+#[ignore = "slow"]
 fn a_false_witness_is_rejected() {
     for index in 0..3 {
         let honest = SegmentWitness::new(index);
@@ -464,6 +465,7 @@ fn a_state_shifted_by_a_constant_has_a_different_boundary_value() {
 /// same cells, the value sent for the mask column. These are uniform if the mask column, its pad
 /// and the unused cells of the pad row together give them full rank.
 #[test]
+#[ignore = "slow"]
 fn values_sent_for_the_pad_row_are_uniform() {
     let dir = tempfile::tempdir().unwrap();
     // This text is short, so the rows can be short too. A real registration would require enough

@@ -103,6 +103,7 @@ fn passes_give_the_stream_of_decoding() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_long_sequence_verifies_but_not_with_a_pass_skipped_repeated_or_reordered() {
     let features = only(|f| f.qk_norm = all_features(&toy(1)).qk_norm);
     let model = with_distinct_norms(int16_with_features(&toy(1), &[features]));
@@ -124,6 +125,7 @@ fn one_long_sequence_verifies_but_not_with_a_pass_skipped_repeated_or_reordered(
 }
 
 #[test]
+#[ignore = "slow"]
 fn passes_of_slices_open_their_weights_once() {
     let model = with_distinct_norms(int16_with_features(&toy(SLICES), &slices(&toy(1))));
     // The keys of the first pass start in block 3.
@@ -146,6 +148,7 @@ fn passes_of_slices_open_their_weights_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_pass_cannot_alter_the_blocks_that_it_hands_on() {
     let features = slices(&toy(1));
     let layer = FeatureLayer::of_layers(&toy(2), &features[1..3], LONG);

@@ -89,6 +89,7 @@ fn scores_that_are_computed_and_counted_in_one_pass_give_the_reference_witness()
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_evicted_witness_is_rebuilt_from_its_retained_multiplicities() {
     const MULTIPLICITIES_ONLY_BYTES: usize = 8 << 20;
     // Multiplicities are retained only if the lookups far outnumber them.

@@ -46,6 +46,7 @@ fn files() -> [(&'static str, Vec<u8>); 3] {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_prover_gives_the_golden_proofs_of_a_hybrid() {
     for (name, bytes) in files() {
         let golden = fs::read(format!("{GOLDEN}/delta-1/{name}")).unwrap();

@@ -68,6 +68,7 @@ impl TestBucket {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "slow"]
 async fn bucket_passes_the_conformance_tests() {
     let Some(bucket) = TestBucket::start().await else {
         return;
@@ -283,6 +284,7 @@ async fn unreachable_server_is_not_reported_as_a_missing_blob() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "slow"]
 async fn interrupted_upload_leaves_no_blob_and_its_parts_are_collected() {
     let Some(mut bucket) = TestBucket::start().await else {
         return;
@@ -398,6 +400,7 @@ async fn damage_in_a_bucket_is_detected_quarantined_and_repaired() {
 /// With two coordinators on one bucket, neither deletes a blob that the other has just written,
 /// even if the blob was listed as old.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "slow"]
 async fn blob_just_written_by_another_coordinator_is_never_collected() {
     let Some(bucket) = TestBucket::start().await else {
         return;

@@ -172,6 +172,7 @@ async fn leftovers_of_a_killed_process_are_invisible_and_collected() {
 /// Each kind of damage is reported and quarantined, leaves the blob missing, and is repaired by
 /// another put.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn damage_is_detected_quarantined_and_repaired() {
     let content = test_bytes((70 << 20) + 5, 3);
     let blob = BlobRef::of(&content);

@@ -18,6 +18,7 @@ mod vectors;
 use fixture::Fixture;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_pool_keeps_its_rules() {
     let Some(fixture) = Fixture::new("the_pool_keeps_its_rules").await else {
         return;
@@ -40,6 +41,7 @@ async fn the_pool_keeps_its_rules() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn random_calls_conserve_money() {
     let Some(fixture) = Fixture::new("random_calls_conserve_money").await else {
         return;

@@ -138,6 +138,7 @@ impl Verifiers {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn both_verifiers_accept_only_valid_spends() {
     let verifiers = Verifiers::new("both_verifiers_accept_only_valid_spends").await;
     verifiers.assert_valid_spends_accepted().await;

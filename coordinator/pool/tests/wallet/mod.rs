@@ -32,6 +32,7 @@ macro_rules! scenarios {
 /// `OBELYSK_SCENES` selects scenarios by a comma-separated list of substrings of their names.
 /// Without it, a sample runs, and all of them in `.ci/long`.
 #[tokio::test]
+#[ignore = "slow"]
 async fn wallets_on_a_local_node() {
     let scenarios = scenarios![
         payments::transfers_between_two_wallets_leak_nothing_on_chain,

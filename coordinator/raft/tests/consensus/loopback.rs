@@ -79,6 +79,7 @@ async fn a_killed_leader_is_replaced_within_seconds_and_comes_back() {
 /// The log no longer reaches back to the member's position, and the snapshot is larger than a
 /// frame.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_member_far_behind_receives_a_snapshot() {
     let tuning = RaftTuning {
         compact_entries: 20,
@@ -258,6 +259,7 @@ async fn a_member_of_an_older_release_stops_at_an_unknown_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_leader_that_stops_applying_entries_steps_down_and_fails_its_health_check() {
     // Short ticks trip the watchdog sooner. A slow disk must still not cause an election.
     let tuning = RaftTuning {

@@ -4,7 +4,6 @@ use super::{StandIn, ids};
 use obelysk_starknet::Felt;
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn an_answer_is_found_only_with_its_own_prompt_lengths_and_choices() {
     let Some(chain) = StandIn::start("an_answer_is_found_only_with_its_own_prompt") else {
         return;

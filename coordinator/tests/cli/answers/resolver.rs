@@ -36,7 +36,7 @@ fn change_question(
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn the_resolver_decides_each_case_once_from_the_reporters_ids() {
     let Some(chain) = StandIn::start("the_resolver_decides_each_case_once") else {
         return;

@@ -17,7 +17,7 @@ fn ended(text: &str) -> Vec<u32> {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn the_treasury_pays_once_for_a_whole_answer_and_within_its_limits() {
     let Some(chain) = StandIn::start("the_treasury_pays_once_for_a_whole_answer") else {
         return;

@@ -31,7 +31,7 @@ fn text(home: &TestHome, file: &str) -> String {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn jobs_start_a_machine_and_a_restarted_autoscaler_releases_it() {
     let home = TestHome::with_toy();
     let expected = home.prove(&["--ids", "1,2,3"], "local.obk");

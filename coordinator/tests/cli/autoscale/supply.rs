@@ -153,7 +153,7 @@ fn unfit_nodes_are_explained_and_do_not_keep_the_autoscaler_from_starting_a_mach
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn work_on_a_model_that_is_not_pushed_fails_with_the_remedy_before_its_deadline() {
     let mut cluster = Cluster::start(home_with_decoder(), "wait_deadline_ms = 86400000\n");
     cluster.add_node(TestHome::empty(), "--name bare");

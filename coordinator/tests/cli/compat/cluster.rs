@@ -133,7 +133,6 @@ fn record_top_routes(session: &mut Session) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn cluster_json_keys_and_metrics_are_backward_compatible() {
     let mut session = Session::with_encoder();
     let addresses = format!(
@@ -242,7 +241,6 @@ pub fn register_on_cluster(session: &mut Session, cluster: &str) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn registration_and_generation_on_a_cluster_are_backward_compatible() {
     let mut session = Session::empty().and_checkpoint();
     let (_coordinator, ready) = session.start_server(

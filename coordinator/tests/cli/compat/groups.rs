@@ -57,7 +57,6 @@ fn record_compressed_proof(session: &mut Session) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn json_keys_and_defaults_of_layer_groups_are_backward_compatible() {
     let mut session = Session::with_groups().and_checkpoint_with_layers(2);
     record_registration(&mut session);

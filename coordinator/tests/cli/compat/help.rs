@@ -116,7 +116,6 @@ fn add_arguments(surface: &mut Surface, command: &str, help: &str) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn the_shell_pipelines_commands_behave_like_those_of_the_pool() {
     let sandbox = TestHome::empty();
     let mut count = 0;
@@ -142,7 +141,6 @@ fn the_shell_pipelines_commands_behave_like_those_of_the_pool() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn hidden_flags_accept_their_released_values_but_are_not_listed() {
     let sandbox = TestHome::empty();
     let released = released_lines();

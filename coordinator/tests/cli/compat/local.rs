@@ -199,7 +199,6 @@ fn record_secret_commands(session: &mut Session) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn json_keys_of_local_commands_are_backward_compatible() {
     let mut session = Session::with_encoder().and_decoder().and_checkpoint();
     record_model_commands(&mut session);

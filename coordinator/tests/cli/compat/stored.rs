@@ -273,7 +273,6 @@ fn a_server_continues_its_answer_log_and_accepts_its_keys() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn coordinators_keep_their_members_jobs_and_models() {
     for folder in COORDINATOR_FOLDERS {
         for fixture in ReleaseFixture::for_each_release(&[folder]) {

@@ -30,7 +30,6 @@ fn digest(home: &TestHome, file: &str) -> String {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn unfinished_jobs_of_every_format_and_a_registration_end_with_the_releases_results() {
     let results = results();
     let mut session = Session::empty();
@@ -56,7 +55,6 @@ fn unfinished_jobs_of_every_format_and_a_registration_end_with_the_releases_resu
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_servers_answers_verify_with_their_stored_proofs_of_every_kind() {
     let home = grouped_home();
     copy_private(&stored("serve"), &home.path("home/serve"));

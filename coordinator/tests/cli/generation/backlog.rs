@@ -175,7 +175,7 @@ fn a_backlog_behind_serve_wants_as_many_nodes_as_the_same_jobs() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn requests_are_refused_while_their_proofs_would_be_too_late() {
     let registrar = registrar_home();
     let mut cluster = Cluster::start(SETTINGS);

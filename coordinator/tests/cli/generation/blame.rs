@@ -94,7 +94,7 @@ const DECODING: [Feature; 3] = [
 ];
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_false_head_is_quarantined_for_a_job_with_a_decoding() {
     let (honest, cluster) = cluster_with_a_false_head(&["--groups", "3"]);
     let generators = Generators::new(honest, &cluster);
@@ -138,7 +138,7 @@ fn a_lying_stage_that_leaves_with_its_states_is_quarantined() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_clients_false_token_and_a_lying_witness_get_no_honest_stage_quarantined() {
     let honest = registrar_home();
     let mut cluster = Cluster::start(SETTINGS);

@@ -219,7 +219,7 @@ fn cluster_of_two(settings: &[u8]) -> (Cluster, Generators) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn all_pairs_of_options_give_the_tokens_and_lists_of_one_process() {
     let (_cluster, generators) = cluster_of_two(SETTINGS);
     let mut features = vec![

@@ -85,7 +85,7 @@ fn wait_for_plan_without(cluster: &Cluster, node: &str) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_draining_node_decodes_until_its_successor_has_caught_up() {
     let registrar = registrar_home();
     // A frozen node is neither dropped nor excluded while the test waits for tokens.

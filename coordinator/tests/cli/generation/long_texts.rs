@@ -28,6 +28,7 @@ fn request(prompt_tokens: usize) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_default_is_the_context_and_a_setting_is_obeyed_and_named_or_lowered() {
     let home = long_model_home();
     let refusal = |server: &Server, tokens| {

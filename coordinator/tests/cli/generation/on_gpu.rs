@@ -26,7 +26,7 @@ const ON_GPU: [&str; 2] = ["--device", "cuda:0"];
 const GPU_ONLY: [&str; 3] = ["--device", "cuda:0", "--gpu-only"];
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn commands_generate_the_same_tokens_on_a_gpu_or_say_why_they_do_not_use_it() {
     let Some(machine) = stand_in() else { return };
     let home = registrar_home();

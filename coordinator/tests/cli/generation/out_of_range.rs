@@ -64,7 +64,6 @@ fn assert_counts(server: &Server, answers: usize) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_marked_response_verifies_strictly_and_others_have_no_mark() {
     let plain = registrar_home();
     let server = Server::start(&plain, &["--prove", "none"]);
@@ -110,7 +109,6 @@ fn a_marked_response_verifies_strictly_and_others_have_no_mark() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_wraparound_fails_the_answer_in_one_process_and_on_nodes() {
     let home = wrapping_home();
     let generate = ["generate", "--prompt", "Hi", "--max-tokens", "2"];

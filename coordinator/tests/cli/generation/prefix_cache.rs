@@ -88,6 +88,7 @@ fn first_prompt() -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_the_same_key_and_user_reuse_a_prompt_and_both_apis_verify() {
     let home = registrar_home();
     home.write("serve.toml", b"batch_wait_s = 0\n");

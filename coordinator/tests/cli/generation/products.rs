@@ -29,7 +29,6 @@ fn prove(home: &TestHome, args: &str, variables: &[(&str, &str)]) -> Vec<f64> {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn prove_multiplies_once_if_it_has_memory_or_disk() {
     let home = registrar_home();
     assert_eq!(prove(&home, "", &[NO_DISK]), [1.0; 5]);
@@ -47,7 +46,7 @@ fn prove_multiplies_once_if_it_has_memory_or_disk() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn products_of_hidden_weights_are_cached_but_never_spilled() {
     let home = register_source_with(decoder_source(3), &["--hidden"]);
     assert_eq!(prove(&home, "--hide prompt", &[]), [1.0; 5]);
@@ -118,7 +117,7 @@ fn spill_files(home: &TestHome) -> Vec<PathBuf> {
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "ci: finds files through /proc")]
+#[ignore = "slow: finds files through /proc"]
 fn serve_multiplies_a_conversation_once_and_survives_a_damaged_spill() {
     let home = registrar_home();
     let server = spilling_server(&home);
@@ -161,7 +160,7 @@ fn layer_columns(node: SocketAddr, source: &str) -> [u64; 4] {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_node_multiplies_once_and_shows_nobody_what_another_credential_has_generated() {
     let registrar = registrar_home();
     let metrics = obelysk_test_support::free_address();

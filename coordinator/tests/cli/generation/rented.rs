@@ -24,7 +24,6 @@ impl Cluster {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_node_drains_on_its_clouds_notice_and_asks_only_if_told_to() {
     let mut cluster = Cluster::start(SETTINGS);
     let clouds = ["aws", "gcp", "azure", ""];

@@ -174,7 +174,7 @@ fn one_stage_generates_and_two_nodes_prove_without_fetching_a_state() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn replicas_share_requests_and_take_over_from_lost_and_drained_nodes() {
     let registrar = registrar_home();
     let mut cluster = Cluster::start(SETTINGS);

@@ -37,7 +37,7 @@ fn request(fields: Value) -> Value {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn top_p_keeps_thousands_of_tokens_and_too_many_candidates_fail_the_answer() {
     let home = flat_home();
     let mut cluster = Cluster::start(SETTINGS);

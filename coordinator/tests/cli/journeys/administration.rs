@@ -30,7 +30,7 @@ fn administrative_commands(machine: &Machine, command: &[&str]) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "ci: runs every command against three coordinators"]
+#[ignore = "slow: runs every command against three coordinators"]
 fn every_administrative_command_works_with_three_voters() {
     let mut cluster = Cluster::start(3, "auto", "");
     let mut operator = Machine::new("auto", None);

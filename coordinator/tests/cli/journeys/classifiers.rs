@@ -138,7 +138,6 @@ fn a_label_is_shown_only_for_the_proved_texts_and_the_registered_head() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn a_cluster_gives_a_client_without_weights_the_proof_of_one_process() {
     let mut cluster = Cluster::start(1, "udp", "");
     cluster.add_nodes(2, None);
@@ -165,7 +164,7 @@ fn a_cluster_gives_a_client_without_weights_the_proof_of_one_process() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_gpu_gives_the_proof_of_the_cpu() {
     let Some(machine) = stand_in() else { return };
     let home = TestHome::empty();
@@ -180,7 +179,7 @@ fn a_gpu_gives_the_proof_of_the_cpu() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn responses_verify_and_pass_an_audit_unless_they_are_changed() {
     let home = TestHome::empty();
     run(&home, "model register @/bert --name tiny").expect(0);

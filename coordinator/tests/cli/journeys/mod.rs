@@ -119,10 +119,10 @@ macro_rules! journeys {
 journeys! {
     #[ignore = "long: Poseidon hashes slowly"]
     local_poseidon:      OneProcess                                      PlainRequest Standard Cpu Greedy   Plain  Experts Poseidon Ungrouped Conversation;
-    #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+    #[ignore = "slow"]
     local_sampled:       OneProcess                                      WithOptions  Standard Cpu Sampled  Plain  Experts Blake2s  Ungrouped Conversation;
     local_upstream:      OneProcess                                      PlainRequest Standard Cpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn;
-    #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+    #[ignore = "slow"]
     local_fine:          OneProcess                                      WithOptions  Fine     Cpu Sampled  Plain  Hybrid  Blake2s  Grouped   OneTurn;
     #[ignore = "long: the stand-in GPU interprets several proofs"]
     local_gpu:           OneProcess                                      PlainRequest Standard Gpu Greedy   Hidden Experts Blake2s  Grouped   Conversation;
@@ -130,11 +130,11 @@ journeys! {
     registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder PlainRequest Standard Cpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn      Detached;
     #[ignore = "long: the stand-in GPU interprets several proofs"]
     registered_gpu:      OneCoordinator    ClusterRegistered Quic Folder PlainRequest Standard Gpu Sampled  Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
-    #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+    #[ignore = "slow"]
     registered_upstream: OneCoordinator    ClusterRegistered Tcp  Bucket PlainRequest Fine     Cpu Upstream Plain  Experts Blake2s  Grouped   Conversation Detached;
     #[ignore = "long: proves without layer groups"]
     pushed_upstream:     OneCoordinator    Pushed            Quic Folder PlainRequest Standard Cpu Upstream Plain  Dense   Blake2s  Ungrouped Conversation Attached;
-    #[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+    #[ignore = "slow"]
     pushed_fine:         OneCoordinator    Pushed            Quic Folder PlainRequest Fine     Cpu Greedy   Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
     pushed_hidden:       OneCoordinator    Pushed            Tcp  Bucket PlainRequest Standard Cpu Greedy   Hidden Dense   Blake2s  Grouped   OneTurn      Attached;
     #[ignore = "long: the tests of served chains have three coordinators too"]
@@ -185,7 +185,6 @@ fn every_pair_is_covered() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
 fn impossible_pairs_are_refused_at_the_start_with_the_reason() {
     for (pair, reason) in REFUSED {
         let message = steps::refusal(pair);

@@ -489,7 +489,7 @@ fn lengths_that_no_proof_can_have_get_no_key() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_job_that_cannot_be_submitted_is_refused_or_announced_before_it_is_proved() {
     use std::os::unix::fs::PermissionsExt as _;
     let mut owner = model_owner();

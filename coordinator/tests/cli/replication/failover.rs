@@ -16,7 +16,7 @@ use std::time::Duration;
 const ADMIN: &str = "c0/admin.toml";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn a_silent_leader_is_left_only_when_another_one_leads() {
     let home = TestHome::with_toy();
     let mut replicas = ["c0", "c1", "c2"].map(|name| Replica {

@@ -15,7 +15,7 @@ fn assert_refused(home: &TestHome, replica: &mut Replica, args: &[&str], code: i
 }
 
 #[test]
-#[ignore = "ci: waits for several elections"]
+#[ignore = "slow: waits for several elections"]
 fn a_wiped_member_replaces_its_former_self_and_creates_no_second_cluster() {
     let home = TestHome::with_toy();
     let mut replicas = ["c0", "c1", "c2"].map(Replica::new);

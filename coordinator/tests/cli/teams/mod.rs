@@ -76,7 +76,7 @@ fn column(rows: &Value, key: &str) -> Vec<Value> {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_detached_job_is_seen_fetched_and_cancelled_by_its_owner_alone() {
     let mut cluster = cluster_with_toy();
     let search = Team::new(&cluster, "search");
@@ -250,7 +250,7 @@ fn a_flood_through_the_sdk_leaves_room_for_another_client() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn limits_hold_and_usage_is_counted_once_across_a_restart() {
     let mut cluster = cluster_with_toy();
     let limits = "--weight 3 --max-priority 2 --max-jobs 1 --monthly-tokens 5";

@@ -5,7 +5,7 @@ use crate::journeys::cluster::{Cluster, wait_until};
 use serde_json::json;
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_team_pushes_a_model_that_no_other_sees_and_is_billed_for_each_model() {
     let mut cluster = cluster_with_toy();
     cluster.add_nodes(1, None);

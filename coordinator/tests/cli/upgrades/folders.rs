@@ -25,7 +25,7 @@ fn receive_proof(verifier: &TestHome, release: &str, level: Security) -> String 
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_registered_folder_verifies_the_pinned_id_of_each_release() {
     let (home, own_id) = home_with_model(RegisterOptions::default());
     let verify = |options: &str| run(&home, &format!("verify p.obk --model {options}"));

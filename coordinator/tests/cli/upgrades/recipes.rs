@@ -95,6 +95,7 @@ fn assert_proofs_verify_by_name(preset: &str, expected: &Value) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn proofs_of_both_releases_verify_by_a_presets_name() {
     assert_proofs_verify_by_name("smollm2", &released()["toy Llama"]);
 }
@@ -106,7 +107,7 @@ fn proofs_of_both_releases_verify_as_pocket_in_an_empty_home() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "heavy-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn a_name_that_the_user_registered_needs_a_pinned_id_for_another_recipe() {
     let old_proof = User::new().prove_as(OLD, "smollm2");
     let owner = User::new();

@@ -245,6 +245,7 @@ fn a_node_plans_the_tree_of_a_sampled_proof_from_its_divisions() {
 
 /// Divides a toy's groups as finely as those of a long text, and also pins the gates that give such keys.
 #[test]
+#[ignore = "slow"]
 fn the_sections_of_a_group_stay_near_their_size_and_have_fixed_gates() {
     const MAX_CELLS: u64 = 1 << 24;
     let model = Registered::read(&golden("reference-1/short-batch/registered.obr")).unwrap();

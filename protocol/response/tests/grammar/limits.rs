@@ -5,6 +5,7 @@ use obelysk_response::grammar::{Expression, Grammar, GrammarError};
 use serde_json::{Value, json};
 
 #[test]
+#[ignore = "slow"]
 fn schemas_that_expand_too_far_are_refused() {
     let choice = |index| json!({ "anyOf": [{ "required": [format!("a{index}")] }, { "required": [format!("b{index}")] }] });
     for schema in [

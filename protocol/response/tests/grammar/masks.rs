@@ -150,6 +150,7 @@ fn earlier_schema(random: &mut Random, depth: usize) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_schema_of_grammar_1_is_accepted_and_its_masks_are_subsets() {
     let tokens = Tokens::new();
     let trie = TokenTrie::new(&tokens.0, &[END]);

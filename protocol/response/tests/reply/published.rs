@@ -140,6 +140,7 @@ fn qwen_reasons_freely_and_then_follows_a_strict_tool() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn qwens_next_turn_inherits_a_slot_although_its_template_drops_the_reasoning() {
     for (model, mut fields, answer) in qwen_cases() {
         fields["model"] = json!("m");

@@ -103,6 +103,7 @@ fn assert_is_valid(completion: &Completion, has_schema: bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_call_and_all_finished_content_is_valid() {
     let mut random = Random(76);
     for notation in NOTATIONS {

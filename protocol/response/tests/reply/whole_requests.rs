@@ -246,6 +246,7 @@ fn conversations(extra: &str) -> Vec<(Value, Vec<String>)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_published_template_gets_the_whole_request_or_gives_a_warning() {
     let Some(folder) = std::env::var_os("OBELYSK_TEMPLATES") else {
         return println!("SKIPPED: set OBELYSK_TEMPLATES to trl's folder `chat_templates`");

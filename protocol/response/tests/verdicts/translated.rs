@@ -261,6 +261,7 @@ fn any_division_of_the_arguments_verifies_and_no_other_arguments_do() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_event_of_a_message_can_be_changed_moved_repeated_or_dropped() {
     let request = messages_request(json!({ "stream": true }));
     let honest = events(Api::Messages, &request, &[r#"{"euros""#, ": 5}"]);

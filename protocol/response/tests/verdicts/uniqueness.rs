@@ -169,12 +169,14 @@ fn check_every_change(request: &Value, honest: &Value, write: fn(&Value) -> Stri
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_server_can_change_only_the_listed_parts_of_a_response() {
     let (request, response) = at_newest_level();
     check_every_change(&request, &response, Value::to_string);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_server_can_change_only_the_listed_parts_of_a_stream() {
     let (request, mut response) = at_newest_level();
     // The other test changes the receipt.
@@ -333,6 +335,7 @@ fn translated_stream(api: Api) -> (Value, Vec<Value>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_server_can_change_only_the_listed_parts_of_a_translated_stream() {
     for api in [Api::Responses, Api::Messages] {
         let (request, events) = translated_stream(api);

@@ -65,14 +65,14 @@ fn the_table_of_codes_is_complete() {
 #[test]
 fn a_preset_names_its_known_ids_and_prefers_that_of_the_latest_release() {
     let entries: Vec<Value> = serde_json::from_str(KNOWN_MODELS).unwrap();
-    let latest = &entries.last().unwrap()["release"];
     for entry in &entries {
+        let latest = entries.iter().rfind(|e| e["preset"] == entry["preset"]);
         let id = hex::decode(entry["model_id"].as_str().unwrap()).unwrap();
         let id: [u8; 32] = id.try_into().unwrap();
         let model: ExpectedModel = entry["preset"].as_str().unwrap().parse().unwrap();
         assert!(is_known(&id));
         assert_eq!(model.select(Some(id)), id);
-        assert_eq!(model.warning(&id).is_none(), entry["release"] == *latest);
+        assert_eq!(model.warning(&id).is_none(), Some(entry) == latest);
         assert_ne!(model.select(Some([0; 32])), [0; 32]);
     }
     assert!(!is_known(&[0; 32]));

@@ -121,6 +121,7 @@ mod tests {
 
     /// Only this test can choose the inputs of a permutation, because those of a tree are hashes.
     #[test]
+    #[ignore = "slow"]
     fn nodes_of_extreme_children_match_the_protocol() {
         let folder = tempfile::tempdir().unwrap();
         let host = match Host::from_source(folder.path(), "", 0) {

@@ -154,6 +154,7 @@ mod tests {
 
     /// The emulated device fails if passes with the same key name other addresses.
     #[test]
+    #[ignore = "slow"]
     fn no_graph_names_evicted_weights_that_a_prover_still_holds() {
         let model = toy::int16(&Int16Toy::default());
         let folder = tempfile::tempdir().unwrap();

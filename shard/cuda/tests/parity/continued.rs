@@ -146,7 +146,7 @@ fn link_with_wide_heads_after_several_pages_matches_the_cpu() {
 }
 
 #[test]
-#[ignore = "ci: interprets the witness of two million scores"]
+#[ignore = "slow: interprets the witness of two million scores"]
 fn link_with_indexed_scores_has_the_cpus_columns() {
     let Some(host) = host() else { return };
     let backend = CudaBackend::new(host.with_budget(4 << 30));

@@ -89,6 +89,7 @@ fn int8_layer_of_llama_3_8b_stays_within_its_budget() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn int16_layer_of_llama_3_8b_stays_within_its_budget() {
     let budget = Budget {
         launches: 760,

@@ -200,6 +200,7 @@ fn int16_decoder_proofs_on_the_emulator_match_the_cpu() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn format_3_layers_run_on_the_device_and_match_the_cpu() {
     let Some(host) = host() else { return };
     let mut model = with_long_rows(toy::int16(&Int16Toy {
@@ -236,6 +237,7 @@ fn format_3_layers_run_on_the_device_and_match_the_cpu() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn proof_of_a_layer_with_features_matches_the_cpu() {
     let Some(host) = host() else { return };
     let config = Int16Toy {
@@ -518,6 +520,7 @@ fn poseidon_proof_matches_the_cpu() {
 
 /// Emulates two GPUs in one machine; the second may run out of memory.
 #[test]
+#[ignore = "slow"]
 fn two_parallel_devices_match_the_cpu_or_return_a_device_error() {
     let Some(first) = host() else { return };
     let model = encoder(1);
@@ -569,6 +572,7 @@ fn two_parallel_devices_match_the_cpu_or_return_a_device_error() {
 const TREE_BYTES_PER_LEAF: usize = 52;
 
 #[test]
+#[ignore = "slow"]
 fn a_gpu_too_small_for_a_whole_segment_proves_it_in_tiles() {
     let Some(host) = host() else { return };
     let model = encoder(1);

@@ -30,6 +30,7 @@ fn assert_gpu_fault<T>(result: Result<Result<T, JobError>, DeviceError>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_wrong_kernel_is_a_gpu_fault_and_a_wrong_input_is_not() {
     let Some(sound) = host() else { return };
     let model = with_long_rows(toy::int16(&int16_decoders()[0]));

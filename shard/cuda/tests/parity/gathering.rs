@@ -124,6 +124,7 @@ fn assert_rows_of<D: Device>(
 }
 
 #[test]
+#[ignore = "slow"]
 fn gathered_rows_are_the_committed_rows() {
     let Some(host) = host() else { return };
     let shape = Int16Toy {
@@ -209,7 +210,7 @@ fn weights_are_uploaded_once_generations_gpu_is_lost() {
 
 /// Two provers take the spans in turn: one beside slices, and one beside stages.
 #[test]
-#[ignore = "ci: interprets a whole proof"]
+#[ignore = "slow: interprets a whole proof"]
 fn a_proof_from_gathered_weights_in_the_least_memory_is_the_cpus() {
     fn prove<B: Backend>(devices: &[ProverDevice<'_, Blake2s, B>], toy: &IntegerModel) -> Vec<u8> {
         let mode = devices[0].model.registered.default_mode();

@@ -95,6 +95,7 @@ pub fn assert_no_cpu_columns(device: &Host) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn proof_of_hidden_text_is_computed_on_the_device() {
     let Some(host) = host() else { return };
     let hidden = HiddenModel::new(1, 14);

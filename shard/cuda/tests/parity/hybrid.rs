@@ -86,6 +86,7 @@ fn the_memory_plan_counts_the_cells_of_a_delta_slice() {
 
 /// The second sequence has a state, and its rows are not in place.
 #[test]
+#[ignore = "slow"]
 fn proof_matches_the_cpu() {
     let Some(host) = host() else { return };
     job(3, &[(2, 1), (65, 2)]).assert_matches_cpu::<Blake2s, _>(&[CudaBackend::new(host)]);
@@ -101,6 +102,7 @@ fn proof_that_is_split_over_devices_matches_the_cpu() {
 
 /// The link's checkpoint has a state at row 64, which relations tie to its rows.
 #[test]
+#[ignore = "slow"]
 fn link_matches_the_cpu() {
     let Some(host) = host() else { return };
     let job = job(1, &[(74, 2)]);

@@ -276,6 +276,7 @@ fn proof_with_a_short_block_matches_the_cpu() {
 /// The first link ends within the prompt. The second masks a page that is longer than its block of
 /// queries, and opens both states.
 #[test]
+#[ignore = "slow"]
 fn continued_proof_matches_the_cpu() {
     let Some(host) = host() else { return };
     let mut job = GroupedJob::two_layers(&[3, 1], false);
@@ -360,7 +361,7 @@ fn states_match_the_cpu_whatever_the_dropped_rows_of_the_input_hold() {
 
 /// The layers start while the embedding is proved, and the head during the layers.
 #[test]
-#[ignore = "ci: interprets a whole proof"]
+#[ignore = "slow: interprets a whole proof"]
 fn spans_that_start_early_match_the_cpu() {
     let Some(host) = host() else { return };
     let backend = CudaBackend::new(host.with_budget(4 << 30));
@@ -431,6 +432,7 @@ pub fn decoded_input(model: &IntegerModel, decoding: Decoding) -> PublicInput {
 }
 
 #[test]
+#[ignore = "slow"]
 fn proof_with_bounded_rows_matches_the_cpu_on_a_gpu() {
     let Some(gpu) = gpu() else { return };
     let mut model = toy::int16(&Int16Toy {

@@ -57,9 +57,9 @@ mod weights;
 /// The checks after `long` do not run on the stand-in driver, and run with shuffled warps only in
 /// `.ci/long`. So `parity_tests_launch_every_kernel` must run them: it interprets the same PTX.
 macro_rules! checks {
-    ($module:ident: $($name:ident),+ $(; long: $($long:ident),+)?) => {
+    ($module:ident: $($(#[$tier:meta])? $name:ident),+ $(; long: $($long:ident),+)?) => {
         checks!(@define $module:
-            $($name on gpu,)+
+            $($(#[$tier])? $name on gpu,)+
             $($(#[ignore = "long: repeats a slow check with shuffled warps"] $long on real_gpu,)+)?
         );
     };
@@ -91,7 +91,7 @@ macro_rules! checks {
 mod kernel_parity {
     checks!(segments: int16_ends, int8_ends, hidden_weights, key_streams, runs);
     checks!(features: layers, capped_head; long: slices, blocks_of_rows);
-    checks!(awkward_circuits: ragged_trees, range_checks, long_tree, wide_chip, long_chip);
+    checks!(awkward_circuits: ragged_trees, range_checks, wide_chip, #[ignore = "slow"] long_tree, #[ignore = "slow"] long_chip);
     checks!(batches: vectors, sums, claims, weights);
     checks!(commit: words_and_trees, masked, int8_words, combinations, extension_vectors, nonces);
     checks!(hashing: poseidon_leaves, poseidon_blocks, poseidon_nonces, foreign_suite);

@@ -103,6 +103,7 @@ fn the_real_nccl_loads_and_refuses_missing_gpus() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_split_proof_on_two_gpus_matches_the_cpu() {
     let Some(mut gpus) = real_or_stand_in::<2>() else {
         return;
@@ -141,6 +142,7 @@ fn segments_on_two_gpus_pass_their_states_through_nccl() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn layer_groups_send_their_states_through_nccl_and_nothing_else() {
     let job = GroupedJob::two_layers(&[1, 2, 1], false);
     let counts = on_stand_in(&two_gpus(), || {

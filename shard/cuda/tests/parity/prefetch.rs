@@ -244,6 +244,7 @@ fn weights_are_loaded_ahead_once_if_they_all_fit() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_pass_loads_ahead_within_the_cache_limit_and_repeatably() {
     let mut setup = Setup::new();
     setup.cached_layers = 2;

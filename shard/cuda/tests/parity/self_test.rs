@@ -30,6 +30,7 @@ const MUTATIONS: [(&str, &str, &str); 4] = [
 ];
 
 #[test]
+#[ignore = "slow"]
 fn self_test_accepts_a_device_only_if_it_matches_the_cpu() {
     let Some(device) = host() else { return };
     let device = self_test(device).map_err(|e| e.to_string()).unwrap();
@@ -87,6 +88,7 @@ fn full_check_knows_every_kernel_in_the_sources() {
 
 /// The CLI's tests run the full check of a single GPU.
 #[test]
+#[ignore = "slow"]
 fn full_check_of_a_group_copies_splits_a_proof_and_generates() {
     let Some(host) = host() else { return };
     let devices = host.linked_devices(2, LINK_NEVER_FAILS).into_iter();
@@ -130,6 +132,7 @@ fn weights_are_folded_without_tensor_cores_too() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn parity_tests_launch_every_kernel() {
     let Some(device) = host() else { return };
     let gpu_pair = group(&device, 2, LINK_NEVER_FAILS);

@@ -421,6 +421,7 @@ pub(super) mod tests {
 
     /// Running the kernels on the CPU gives no meaningful timings, but exercises the whole command.
     #[test]
+    #[ignore = "slow"]
     fn phases_are_measured_on_any_device() {
         let Some(device) = emulated_gpu() else { return };
         let dir = tempfile::tempdir().unwrap();

@@ -160,6 +160,7 @@ fn a_file_of_padding_has_no_other_lists_than_choices() {
 
 /// Deriving a key takes seconds, so this compares the gates. Each step gets the same key in place of its true one.
 #[test]
+#[ignore = "slow"]
 fn the_steps_of_a_class_have_fixed_gates_which_classes_of_equal_rows_share() {
     let model = model();
     let model = &model;

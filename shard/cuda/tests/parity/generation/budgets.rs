@@ -91,6 +91,7 @@ fn a_token_takes_few_launches_one_upload_and_one_download() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_token_reads_little_more_than_the_weights_and_the_cache() {
     if available_or_skip(compile::version(), "REQUIRE_KERNELS").is_none() {
         return;

@@ -120,6 +120,7 @@ fn assert_close_to_traced(shape: &Shape, batch_size: usize, context: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn kernel_times_are_close_to_those_of_the_traced_code() {
     let Some(_) = devices::host() else { return };
     let whole = shape_of("llama3-70b");

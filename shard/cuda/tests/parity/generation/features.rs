@@ -124,6 +124,7 @@ fn slices_match_the_cpu_across_stages_and_gpus() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn experts_match_the_cpu_with_and_without_tensor_cores() {
     let wide = Int16Toy {
         width: 72,

@@ -345,6 +345,7 @@ fn the_account_of_a_share_covers_what_its_gpu_holds() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn slices_and_their_graphs_match_the_cpu_while_proofs_run_on_a_gpu_pair() {
     let Some(pair) = real_or_stand_in::<2>() else {
         return;

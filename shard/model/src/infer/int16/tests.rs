@@ -68,6 +68,7 @@ pub(super) fn random_input(seed: u64, vocab: u32, lengths: &[(u32, u32)]) -> Pub
 }
 
 #[test]
+#[ignore = "slow"]
 fn fast_equals_reference_for_any_sequence_lengths() {
     for toy in toys() {
         let model = toy::int16(&toy);

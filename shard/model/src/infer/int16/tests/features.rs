@@ -65,6 +65,7 @@ fn models() -> Vec<IntegerModel> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn feature_traces_equal_the_reference_and_routes_vary() {
     for (case, model) in models().iter().enumerate() {
         assert_eq!(check(&model.descriptor, &model.weights), Ok(()), "{case}");
