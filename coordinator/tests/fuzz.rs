@@ -18,11 +18,11 @@ use obelysk_net::engine::{Checker as _, Engine as _, WorkKind, WorkRequest};
 use obelysk_net::identity::{Id, NodeKey};
 use obelysk_node::ProverEngine;
 use obelysk_protocol::circuit::encode::encode;
-use obelysk_protocol::wire::{BlobRef, HEADER_BYTES, MessageId};
 use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::{NodeBackend, NodeSuite};
 use obelysk_shard::registration::register_groups;
 use obelysk_test_support::sample;
+use obelysk_wire::{BlobRef, HEADER_BYTES, MessageId};
 use std::path::PathBuf;
 use std::time::Duration;
 use targets::{ENCODER, GROUPED_DECODER, JobFixture, TARGETS};
@@ -342,7 +342,7 @@ fn write_log_seeds() {
 
 /// Writes the golden frame of every message.
 fn write_frame_seeds() {
-    let golden = include_str!("../../protocol/src/wire/golden.hex");
+    let golden = include_str!("../../protocol/wire/src/golden.hex");
     let mut stream = Vec::new();
     for line in golden.lines() {
         let (name, hex) = line.split_once(' ').expect("a name and a frame");

@@ -212,7 +212,7 @@ impl NodeSettings {
                 format!("-{}", index + 1)
             };
             let mut name = self.name.clone();
-            while name.len() + suffix.len() > obelysk_protocol::wire::MAX_NAME_BYTES {
+            while name.len() + suffix.len() > obelysk_wire::MAX_NAME_BYTES {
                 name.pop();
             }
             let offset_port = |mut listen: SocketAddr| {
@@ -262,7 +262,7 @@ impl NodeSettings {
     /// [`NodeError::Config`] if it is not a valid device, or if `gpu_only` is set without a GPU.
     pub fn device(&self) -> Result<Option<DeviceChoice>, NodeError> {
         if self.device == AUTO_DEVICE {
-            return Ok(self.gpu_only.then_some(DeviceChoice::AllCards));
+            return Ok(self.gpu_only.then_some(DeviceChoice::AllGpus));
         }
         let device = self.device.parse().map_err(|cause| NodeError::Config {
             field: "device",
@@ -327,7 +327,7 @@ impl NodeSettings {
                 cause: cause.to_owned(),
             })
         };
-        if self.name.is_empty() || self.name.len() > obelysk_protocol::wire::MAX_NAME_BYTES {
+        if self.name.is_empty() || self.name.len() > obelysk_wire::MAX_NAME_BYTES {
             return invalid("name", "must have 1 to 63 bytes");
         }
         if self.name.chars().any(char::is_control) {

@@ -22,10 +22,10 @@ use obelysk_cuda::{CudaBackend, Device, DeviceError, attempt, is_responsive};
 use obelysk_net::engine::{Engine, EngineError, WorkOutput, WorkRequest};
 use obelysk_net::service::devices::ProvingFallback;
 use obelysk_protocol::transcript::HashSuite;
-use obelysk_protocol::wire::PERMILLE;
 use obelysk_runtime::NodeBackend;
 use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_shard::local;
+use obelysk_wire::PERMILLE;
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -44,7 +44,7 @@ pub(crate) enum DeviceEngine<S: HashSuite, D: Device = Gpu> {
     /// Computes on the CPU only.
     Cpu(Box<ProverEngine<S, NodeBackend>>),
     /// Computes on a GPU, with the CPU as its fallback.
-    Card(Box<GpuEngine<S, D>>),
+    Gpu(Box<GpuEngine<S, D>>),
 }
 
 impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
@@ -98,7 +98,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
             .on_group(first_gpu);
         let consecutive_failures = Arc::default();
         let lost = Arc::default();
-        Self::Card(Box::new(GpuEngine {
+        Self::Gpu(Box::new(GpuEngine {
             gpu,
             cpu,
             consecutive_failures,
@@ -113,7 +113,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     /// before any is timed, because kernels are compiled on first use. Afterwards, kernels are
     /// compiled in the background, as waiting for them would stall work for longer than a lease.
     pub(crate) fn warm_up(&self, calibration: Option<&ModelFolder>) {
-        let Self::Card(engine) = self else { return };
+        let Self::Gpu(engine) = self else { return };
         let backend = engine.gpu.backend();
         let prove = |folder: &ModelFolder| {
             let model = folder.load::<S, _>().map_err(|error| error.to_string())?;
@@ -136,7 +136,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     pub(crate) fn for_suite<T: HashSuite>(&self) -> DeviceEngine<T, D> {
         match self {
             Self::Cpu(engine) => DeviceEngine::Cpu(Box::new(engine.for_suite())),
-            Self::Card(engine) => DeviceEngine::Card(Box::new(engine.for_suite())),
+            Self::Gpu(engine) => DeviceEngine::Gpu(Box::new(engine.for_suite())),
         }
     }
 
@@ -144,7 +144,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     pub(crate) fn adopt(&self, folder: ModelFolder) {
         match self {
             Self::Cpu(engine) => engine.adopt(folder),
-            Self::Card(engine) => {
+            Self::Gpu(engine) => {
                 engine.cpu.adopt(folder.clone());
                 engine.gpu.adopt(folder);
             }
@@ -157,7 +157,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     pub(crate) fn forget_segment(&self, model: &[u8; 32], segment: u32) {
         match self {
             Self::Cpu(engine) => engine.forget_segment(model, segment),
-            Self::Card(engine) => {
+            Self::Gpu(engine) => {
                 engine.cpu.forget_segment(model, segment);
                 engine.gpu.forget_segment(model, segment);
             }
@@ -169,16 +169,16 @@ impl<S: HashSuite, D: Device> Engine for DeviceEngine<S, D> {
     fn models(&self) -> Vec<[u8; 32]> {
         match self {
             Self::Cpu(engine) => engine.models(),
-            Self::Card(engine) => engine.gpu.models(),
+            Self::Gpu(engine) => engine.gpu.models(),
         }
     }
 
     fn lost(&self) -> Option<String> {
         match self {
-            Self::Card(engine) if engine.gpu_only && engine.is_lost() => {
+            Self::Gpu(engine) if engine.gpu_only && engine.is_lost() => {
                 Some(GPU_LOST_MESSAGE.to_owned())
             }
-            Self::Card(_) | Self::Cpu(_) => None,
+            Self::Gpu(_) | Self::Cpu(_) => None,
         }
     }
 
@@ -190,7 +190,7 @@ impl<S: HashSuite, D: Device> Engine for DeviceEngine<S, D> {
     ) -> Result<WorkOutput, EngineError> {
         match self {
             Self::Cpu(engine) => engine.run(request, inputs, progress),
-            Self::Card(engine) => engine.run(request, inputs, progress),
+            Self::Gpu(engine) => engine.run(request, inputs, progress),
         }
     }
 }
@@ -409,8 +409,8 @@ pub(crate) mod tests {
         assert_eq!("cpu".parse(), Ok(DeviceChoice::Cpu));
         assert_eq!("cuda:3".parse(), Ok(DeviceChoice::Cuda(vec![3])));
         assert_eq!("cuda:2,0".parse(), Ok(DeviceChoice::Cuda(vec![2, 0])));
-        assert_eq!("cuda:all".parse(), Ok(DeviceChoice::AllCards));
-        assert_eq!("cuda".parse(), Ok(DeviceChoice::AllCards));
+        assert_eq!("cuda:all".parse(), Ok(DeviceChoice::AllGpus));
+        assert_eq!("cuda".parse(), Ok(DeviceChoice::AllGpus));
         for invalid in [
             "",
             "cuda:",
@@ -462,7 +462,7 @@ pub(crate) mod tests {
     }
 
     fn gpu_engine<D: Device>(engine: &DeviceEngine<NodeSuite, D>) -> &GpuEngine<NodeSuite, D> {
-        let DeviceEngine::Card(gpu) = engine else {
+        let DeviceEngine::Gpu(gpu) = engine else {
             panic!("a device was given")
         };
         gpu

@@ -5,7 +5,7 @@
 //! its lease. Work that loops endlessly eventually runs out of permille.
 
 use obelysk_parallel::WorkMeter;
-use obelysk_protocol::wire::PERMILLE;
+use obelysk_wire::PERMILLE;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 pub use obelysk_net::metrics::{advance_to, work_seconds};
 use obelysk_net::service::stages::PassTime;
-use obelysk_protocol::wire::WorkKind;
 use obelysk_runtime::inference::products;
+use obelysk_wire::WorkKind;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

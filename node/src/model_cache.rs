@@ -30,8 +30,8 @@ use std::time::SystemTime;
 
 use obelysk_net::service::weights::Offer;
 use obelysk_parallel::WorkMeter;
-use obelysk_protocol::wire::{BlobRef, ModelEntry, PERMILLE};
 use obelysk_shard::registration::Codewords;
+use obelysk_wire::{BlobRef, ModelEntry, PERMILLE};
 use quinn::Connection;
 
 use crate::heartbeat::{DEFAULT_INTERVAL, Heartbeat};

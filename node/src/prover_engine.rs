@@ -221,7 +221,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     pub(crate) fn has_hidden_weights(&self, model: &Digest) -> bool {
         self.folders()
             .get(model)
-            .is_some_and(|folder| folder.registered.epoch.is_some())
+            .is_some_and(|folder| folder.registered.has_hidden_weights())
     }
 
     fn folders(&self) -> RwLockReadGuard<'_, BTreeMap<Digest, ModelFolder>> {

@@ -7,15 +7,11 @@
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 #![forbid(unsafe_code)]
 
-#[cfg(feature = "chain")]
-pub mod chain;
 pub mod circuit;
 pub mod field;
 pub mod masks;
 pub mod transcript;
 pub mod verifier;
-#[cfg(feature = "wire")]
-pub mod wire;
 
 /// Protocol version. It is absorbed into every statement and transcript fork (a segment's own
 /// transcript), and written into every proof.

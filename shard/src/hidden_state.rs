@@ -21,10 +21,10 @@ use std::ops::Add;
 #[must_use]
 pub fn hidden_len(descriptor: &Descriptor, input: &PublicInput) -> usize {
     match descriptor {
-        Descriptor::Encoder(_) | Descriptor::Decoder(_) => {
+        Descriptor::Encoder(_) | Descriptor::Int8(_) => {
             (descriptor.width() as usize) << input.token_log()
         }
-        Descriptor::Language(_) => {
+        Descriptor::Int16(_) => {
             descriptor.width() as usize * TokenBlocks::blocks(input.tokens()).rows()
         }
     }
@@ -117,7 +117,7 @@ pub(crate) fn evaluate(
     hidden: &[i32],
     point: &[QM31],
 ) -> Vec<QM31> {
-    let Descriptor::Language(any_model) = any_model else {
+    let Descriptor::Int16(any_model) = any_model else {
         return boundary_values(any_model.boundary_columns(tokens), hidden, point);
     };
     let blocks = TokenBlocks::blocks(tokens);

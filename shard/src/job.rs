@@ -348,11 +348,11 @@ pub enum SegmentTrace {
     /// The head of an int8 decoder, with the claimed token of every checked row.
     Head(Box<HeadTrace>, Vec<u32>),
     /// Segment 0 of an int16 decoder.
-    LanguageEmbed(Box<Int16EmbedTrace>),
+    Int16Embed(Box<Int16EmbedTrace>),
     /// A layer of an int16 decoder.
-    LanguageLayer(Box<Int16LayerTrace>),
+    Int16Layer(Box<Int16LayerTrace>),
     /// The head of an int16 decoder.
-    LanguageHead(Box<Int16HeadTrace>),
+    Int16Head(Box<Int16HeadTrace>),
 }
 
 impl SegmentTrace {
@@ -365,9 +365,9 @@ impl SegmentTrace {
             Self::Layer(trace) => &trace.ffn.norm.u,
             Self::TokenEmbed(trace) => return Some(trace.x.clone()),
             Self::DecoderLayer(trace) => return Some(trace.ffn.x.clone()),
-            Self::LanguageEmbed(trace) => return Some(trace.x.clone()),
-            Self::LanguageLayer(trace) => return Some(trace.output_state()),
-            Self::Pool | Self::Head(..) | Self::LanguageHead(_) => return None,
+            Self::Int16Embed(trace) => return Some(trace.x.clone()),
+            Self::Int16Layer(trace) => return Some(trace.output_state()),
+            Self::Pool | Self::Head(..) | Self::Int16Head(_) => return None,
         };
         Some(normalised.iter().map(|&v| i32::from(v)).collect())
     }
@@ -403,10 +403,10 @@ fn forward_text(
         Descriptor::Encoder(descriptor) => {
             forward_encoder(weights, descriptor, input, segment, input_state)
         }
-        Descriptor::Decoder(descriptor) => {
+        Descriptor::Int8(descriptor) => {
             int8_decoder::forward(weights, descriptor, input, segment, input_state)
         }
-        Descriptor::Language(descriptor) => forward_int16_decoder(
+        Descriptor::Int16(descriptor) => forward_int16_decoder(
             weights,
             descriptor,
             text,
@@ -495,12 +495,12 @@ fn forward_int16_decoder(
 ) -> Result<SegmentTrace, JobError> {
     let input = text.input;
     if segment == 0 {
-        return Ok(SegmentTrace::LanguageEmbed(Box::new(int16::embed_text(
+        return Ok(SegmentTrace::Int16Embed(Box::new(int16::embed_text(
             descriptor, weights, text,
         )?)));
     }
     if segment <= descriptor.layers.len() {
-        return Ok(SegmentTrace::LanguageLayer(Box::new(int16::layer(
+        return Ok(SegmentTrace::Int16Layer(Box::new(int16::layer(
             descriptor,
             segment - 1,
             weights,
@@ -514,7 +514,7 @@ fn forward_int16_decoder(
     } else {
         lists::check(descriptor, text, &head)?;
     }
-    Ok(SegmentTrace::LanguageHead(Box::new(head)))
+    Ok(SegmentTrace::Int16Head(Box::new(head)))
 }
 
 /// Converts a hidden state to the 16-bit values that an encoder uses.
@@ -550,7 +550,7 @@ pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
     memo: &mut WitnessMemo,
     on_output: impl FnOnce(Arc<Vec<i32>>, Option<DeviceState<B>>),
 ) -> Result<Committed<B>, JobError> {
-    if model.registered.epoch.is_some() {
+    if model.registered.has_hidden_weights() {
         return Err(JobError::Epoch);
     }
     let SegmentWitness {

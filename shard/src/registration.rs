@@ -245,7 +245,7 @@ pub(crate) fn check_provable(descriptor: &Descriptor) -> Result<(), RegisterErro
     let exponentials = exp_tables();
     let limit = match descriptor {
         Descriptor::Encoder(encoder) => descriptor.max_tokens().min(encoder.positions as usize),
-        Descriptor::Decoder(_) | Descriptor::Language(_) => descriptor.max_tokens(),
+        Descriptor::Int8(_) | Descriptor::Int16(_) => descriptor.max_tokens(),
     };
     for tokens in [1, limit.saturating_sub(1).max(1), limit] {
         let input = blank_input(descriptor, tokens);

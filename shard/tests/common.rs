@@ -158,8 +158,8 @@ pub fn assert_segment_verifies(
 pub fn at_half_rate(mut model: IntegerModel, row_log: u8) -> IntegerModel {
     match &mut model.descriptor {
         Descriptor::Encoder(d) => (d.row_log, d.blowup_log) = (row_log, 1),
-        Descriptor::Decoder(d) => (d.row_log, d.blowup_log) = (row_log, 1),
-        Descriptor::Language(d) => (d.row_log, d.blowup_log) = (row_log, 1),
+        Descriptor::Int8(d) => (d.row_log, d.blowup_log) = (row_log, 1),
+        Descriptor::Int16(d) => (d.row_log, d.blowup_log) = (row_log, 1),
     }
     model
 }

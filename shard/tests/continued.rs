@@ -51,7 +51,7 @@ pub fn toy(index: usize) -> Int16Toy {
 /// Registers a model whose groups have these sizes, with short rows at the rate `2^-blowup_log`.
 pub fn register(model: IntegerModel, sizes: &[usize], blowup_log: u8) -> JointModel {
     let mut model = at_half_rate(model, 13);
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         unreachable!()
     };
     descriptor.blowup_log = blowup_log;

@@ -23,7 +23,7 @@ use std::path::Path;
 const GOLDEN: &str = "../../tests/golden";
 
 pub fn with_fine_attention(mut model: IntegerModel) -> IntegerModel {
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         unreachable!("the toy is an int16 decoder");
     };
     descriptor.set_fine_attention(true);

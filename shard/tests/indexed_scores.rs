@@ -72,7 +72,7 @@ fn counting_alone_decides_which_scores_are_indexed() {
         grouped::<Blake2s>(model, &[2, 1], SecurityParams::standard(1))
     };
     let long_rows = with(|descriptor| match descriptor {
-        Descriptor::Language(model) => model.row_log = 19,
+        Descriptor::Int16(model) => model.row_log = 19,
         _ => unreachable!(),
     });
     assert_eq!(trees(&long_rows, 0, 3585..3841), []);

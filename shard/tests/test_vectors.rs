@@ -40,7 +40,7 @@ fn register(toy: Int16Toy, features: &[LayerFeatures]) -> JointModel {
         ..toy
     };
     let mut model = int16_with_features(&toy, features);
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         unreachable!()
     };
     // The lowest rate needs the fewest queries, so the files stay small.

@@ -61,7 +61,7 @@ fn proofs_verify_with_small_and_large_tiles() {
             descriptor: random.descriptor().clone(),
             weights: random.all().unwrap(),
         };
-        let Descriptor::Language(descriptor) = &mut model.descriptor else {
+        let Descriptor::Int16(descriptor) = &mut model.descriptor else {
             panic!("not an int16 decoder")
         };
         descriptor.tile_k_log = tile_k_log;

@@ -5,13 +5,13 @@
 use crate::programs::SECURITY;
 use crate::proofs::{TestProver, decoder, encoder, shared_proof};
 use crate::toys::{SEQUENCE_LENGTHS, input, toys};
-use obelysk_model::toy;
-use obelysk_protocol::chain::calldata::{OpenTreesCall, reassemble_trees};
-use obelysk_protocol::chain::calls::{
+use obelysk_chain::calldata::{OpenTreesCall, reassemble_trees};
+use obelysk_chain::calls::{
     CallError, ContractCall, MAX_TRANSACTION, claim, invoke_felts, key, register, session_calls,
     single_call, split,
 };
-use obelysk_protocol::chain::{Felt, Felts, Session, session};
+use obelysk_chain::{Felt, Felts, Session, session};
+use obelysk_model::toy;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::Poseidon252;
 use obelysk_protocol::verifier::mode::Mode;

@@ -5,9 +5,9 @@ use crate::forecast::check_forecast;
 use crate::programs::{greedy_shape, weightless_registration};
 use crate::proofs::{TestProver, checked_session};
 use crate::wide_toys::{SEQUENCE_LENGTHS, input};
+use obelysk_chain::{parse, programs, session_with};
 use obelysk_model::IntegerModel;
 use obelysk_model::toy::{Int16Toy, all_features, int16_with_features, latent_features, slices};
-use obelysk_protocol::chain::{parse, programs, session_with};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Experts, QkNorm};
 use obelysk_protocol::field::ONE;
 use obelysk_protocol::transcript::Poseidon252;
@@ -37,7 +37,7 @@ fn model_with_all_features() -> IntegerModel {
     features.last_mut().unwrap().logit_cap = all_features(&toy).score_cap;
     let layers = features.len();
     let mut model = int16_with_features(&Int16Toy { layers, ..toy }, &features);
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         panic!("expected an int16 decoder")
     };
     descriptor.row_log = 14;

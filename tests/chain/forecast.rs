@@ -6,12 +6,10 @@
 
 use crate::programs::{greedy_shape, weightless_registration};
 use crate::proofs::shared_proof;
+use obelysk_chain::calls::{MAX_CARRIED, invoke_felts, session_calls_with_limit, shape_of};
+use obelysk_chain::{Felt, programs, session};
 use obelysk_model::preset::named;
 use obelysk_model::validate::outline;
-use obelysk_protocol::chain::calls::{
-    MAX_CARRIED, invoke_felts, session_calls_with_limit, shape_of,
-};
-use obelysk_protocol::chain::{Felt, programs, session};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
@@ -65,13 +63,13 @@ fn forecast_matches_a_real_session() {
 fn calls_of_published_decoders_fit_in_transactions() {
     for name in sample(1, ["llama3-8b", "qwen3-14b"]) {
         let preset = named(name).unwrap();
-        let Descriptor::Decoder(mut decoder) = outline(&preset) else {
+        let Descriptor::Int8(mut decoder) = outline(&preset) else {
             panic!("{name} is a decoder")
         };
         decoder.blowup_log = CHAIN_RATE;
         let model = Registered {
             security: SecurityParams::standard(CHAIN_RATE),
-            ..weightless_registration(Descriptor::Decoder(decoder))
+            ..weightless_registration(Descriptor::Int8(decoder))
         };
         let shape = greedy_shape(&[(7, 13)]);
         let mut all_programs = programs(&model, &shape).unwrap();

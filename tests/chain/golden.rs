@@ -4,9 +4,9 @@
 
 use crate::programs::{greedy_shape, weightless_registration};
 use crate::toys::{SEQUENCE_LENGTHS, toys};
+use obelysk_chain::calls::{descriptor, key};
+use obelysk_chain::{Felt, Program, Shape, programs};
 use obelysk_model::toy;
-use obelysk_protocol::chain::calls::{descriptor, key};
-use obelysk_protocol::chain::{Felt, Program, Shape, programs};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_starknet::session::Step;
@@ -143,7 +143,7 @@ fn transactions_of_groups_and_divided_segments_are_unchanged() {
 #[test]
 fn the_key_of_several_divided_layers_is_unchanged() {
     let (mut model, _) = stored("groups", "proof.obk");
-    let Descriptor::Language(decoder) = &mut model.descriptor else {
+    let Descriptor::Int16(decoder) = &mut model.descriptor else {
         panic!("expected an int16 decoder")
     };
     decoder.layers = vec![decoder.layers[0].clone(); 3];

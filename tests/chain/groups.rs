@@ -4,17 +4,17 @@
 use crate::programs::{greedy_shape, weightless_registration};
 use crate::proofs::TestProver;
 use crate::wide_toys::input;
+use obelysk_chain::calls::{
+    Limits, MAX_CARRIED, descriptor, has_fourth_encoding, session_calls_for, shape_of,
+};
+use obelysk_chain::cost::SHARED_GAS;
+use obelysk_chain::joint::{Plan, Work};
+use obelysk_chain::lists::evaluations;
+use obelysk_chain::{Division, Felt, Program, parse, programs, session, session_with};
 use obelysk_model::import::ModelConfig;
 use obelysk_model::preset;
 use obelysk_model::toy::{self, Int16Toy, int16};
 use obelysk_model::validate::{default_outline, preset_config};
-use obelysk_protocol::chain::calls::{
-    Limits, MAX_CARRIED, descriptor, has_fourth_encoding, session_calls_for, shape_of,
-};
-use obelysk_protocol::chain::cost::SHARED_GAS;
-use obelysk_protocol::chain::joint::{Plan, Work};
-use obelysk_protocol::chain::lists::evaluations;
-use obelysk_protocol::chain::{Division, Felt, Program, parse, programs, session, session_with};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Sections};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::field::ONE;
@@ -56,7 +56,7 @@ fn write_group_proofs() {
         positions: 1_024,
         ..Int16Toy::default()
     });
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         panic!("expected an int16 decoder")
     };
     descriptor.row_log = 15;
@@ -239,8 +239,7 @@ fn equal_layers_share_their_program() {
 fn more_columns_than_a_program_can_index_and_many_tiles_are_divided() {
     let mut config = preset_config(&preset::named("qwen3-14b").unwrap());
     config.heads = 56;
-    let Ok(Descriptor::Language(mut outline)) = default_outline(&ModelConfig::Decoder(config))
-    else {
+    let Ok(Descriptor::Int16(mut outline)) = default_outline(&ModelConfig::Decoder(config)) else {
         panic!("expected an int16 decoder")
     };
     outline.tile_k_log = 6;
@@ -248,7 +247,7 @@ fn more_columns_than_a_program_can_index_and_many_tiles_are_divided() {
     let model = Registered {
         tables: Some([1; 32]),
         security: SecurityParams::standard(2).joint(),
-        ..weightless_registration(Descriptor::Language(outline))
+        ..weightless_registration(Descriptor::Int16(outline))
     };
     let layer = &programs(&model, &greedy_shape(&[(1_020, 4)])).unwrap()[1];
     assert!(layer.write().is_err());

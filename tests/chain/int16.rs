@@ -6,12 +6,12 @@ use crate::forecast::check_forecast;
 use crate::programs::{SECURITY, greedy_shape, weightless_registration};
 use crate::proofs::{TestProver, checked_session};
 use crate::wide_toys::{SEQUENCE_LENGTHS, input, toys};
+use obelysk_chain::calls::{MAX_CARRIED, single_call, takes_second_encoding};
+use obelysk_chain::lists::{evaluations, lists};
+use obelysk_chain::program::{Entries, Public};
+use obelysk_chain::{Felt, Program, Shape, parse, programs, session_with};
 use obelysk_model::IntegerModel;
 use obelysk_model::toy::{self, DecoderToy, Int16Toy, int16};
-use obelysk_protocol::chain::calls::{MAX_CARRIED, single_call, takes_second_encoding};
-use obelysk_protocol::chain::lists::{evaluations, lists};
-use obelysk_protocol::chain::program::{Entries, Public};
-use obelysk_protocol::chain::{Felt, Program, Shape, parse, programs, session_with};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{Sampling, Sequence};
 use obelysk_protocol::field::ONE;
@@ -40,7 +40,7 @@ fn model_with_layout(toy: &Int16Toy, layout: RowLayout) -> IntegerModel {
         blowup_log,
     } = layout;
     let mut model = int16(toy);
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         panic!("expected an int16 decoder")
     };
     descriptor.row_log = row_log;

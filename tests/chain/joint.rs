@@ -4,13 +4,13 @@
 use crate::forecast::check_forecast;
 use crate::proofs::TestProver;
 use crate::wide_toys::input;
-use obelysk_model::toy::{Int16Toy, int16};
-use obelysk_protocol::chain::calls::{
+use obelysk_chain::calls::{
     Limits, MAX_CARRIED, invoke_felts, session_calls_for, shape_of, single_call,
 };
-use obelysk_protocol::chain::joint::{JointLayout, Plan, Work};
-use obelysk_protocol::chain::lists::evaluations;
-use obelysk_protocol::chain::{Felt, parse, session};
+use obelysk_chain::joint::{JointLayout, Plan, Work};
+use obelysk_chain::lists::evaluations;
+use obelysk_chain::{Felt, parse, session};
+use obelysk_model::toy::{Int16Toy, int16};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Sections};
 use obelysk_protocol::transcript::Poseidon252;
 use obelysk_protocol::verifier::aggregate::verify_registered;
@@ -46,7 +46,7 @@ fn write_joint_proofs() {
         positions: 64,
         ..Int16Toy::default()
     });
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         panic!("expected an int16 decoder")
     };
     descriptor.row_log = 14;

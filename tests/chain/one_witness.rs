@@ -6,8 +6,8 @@
 use crate::forecast::check_forecast;
 use crate::proofs::{TestProver, checked_session};
 use crate::wide_toys::input;
+use obelysk_chain::parse;
 use obelysk_model::toy::{Int16Toy, int16};
-use obelysk_protocol::chain::parse;
 use obelysk_protocol::circuit::descriptor::{Descriptor, Sections};
 use obelysk_protocol::circuit::table::TableColumn;
 use obelysk_protocol::circuit::{build, exp_tables};
@@ -33,7 +33,7 @@ fn write_one_witness_proof() {
         positions: 64,
         ..Int16Toy::default()
     });
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         panic!("expected an int16 decoder")
     };
     descriptor.row_log = 13;

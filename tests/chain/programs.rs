@@ -3,9 +3,9 @@
 //! exactly one encoding.
 
 use crate::toys::{SEQUENCE_LENGTHS, toys};
+use obelysk_chain::program::Entries;
+use obelysk_chain::{Felt, Program, ProgramError, Shape, programs};
 use obelysk_model::toy;
-use obelysk_protocol::chain::program::Entries;
-use obelysk_protocol::chain::{Felt, Program, ProgramError, Shape, programs};
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment_count;

@@ -4,11 +4,11 @@
 
 use crate::programs::SECURITY;
 use crate::toys::{SEQUENCE_LENGTHS, input, toys};
-use obelysk_model::{IntegerModel, toy};
-use obelysk_protocol::chain::calldata::{
+use obelysk_chain::calldata::{
     OpeningData, read_opening, read_segment, write_opening, write_segment,
 };
-use obelysk_protocol::chain::{Felt, Program, Session, SessionError, parse, session, session_with};
+use obelysk_chain::{Felt, Program, Session, SessionError, parse, session, session_with};
+use obelysk_model::{IntegerModel, toy};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::field::{ONE, QM31};
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};

@@ -3,12 +3,12 @@
 //! `encoder_programs_agree_with_the_verifier` compares with real sessions.
 
 use crate::programs::weightless_registration;
+use obelysk_chain::calls::MAX_CARRIED;
+use obelysk_chain::{Shape, programs};
 use obelysk_model::calibrate::{builtin_sentences, calibrate};
 use obelysk_model::graph::Graph;
 use obelysk_model::import::import_model;
 use obelysk_model::quantise::{QuantiseOptions, quantise};
-use obelysk_protocol::chain::calls::MAX_CARRIED;
-use obelysk_protocol::chain::{Shape, programs};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_starknet::forecast::{Forecast, typical_positions};
 use std::path::PathBuf;

@@ -10,7 +10,7 @@ use obelysk_model::tiny::{self, Family, MIN_VOCAB, Options, Rope};
 use obelysk_model::toy::{self, DecoderToy};
 use obelysk_model::weights::IntegerModel;
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
@@ -465,8 +465,8 @@ fn set_row_log(folder: &Path, log: u8) {
     let mut model = IntegerModel::load(folder).expect("a model");
     match &mut model.descriptor {
         Descriptor::Encoder(d) => d.row_log = log,
-        Descriptor::Decoder(d) => d.row_log = log,
-        Descriptor::Language(d) => d.row_log = log,
+        Descriptor::Int8(d) => d.row_log = log,
+        Descriptor::Int16(d) => d.row_log = log,
     }
     model.save(folder, None).expect("saved");
 }

@@ -42,7 +42,7 @@ pub fn input(lengths: &[(u32, u32)]) -> PublicInput {
 }
 
 pub fn build(d: &Decoder, input: &PublicInput) -> Result<Vec<Circuit>, BuildError> {
-    let d = Descriptor::Decoder(d.clone());
+    let d = Descriptor::Int8(d.clone());
     (0..segment_count(&d))
         .map(|s| circuit::build(&d, shared_exp_tables(), input, s))
         .collect()

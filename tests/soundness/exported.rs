@@ -49,7 +49,7 @@ static WITNESS: LazyLock<Forger> = LazyLock::new(|| forger(&CASE, &CASE.honest_t
 
 fn one_witness_case() -> Case {
     let mut model = toy::int16_with_features(&Int16Toy::default(), &[]);
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         unreachable!()
     };
     descriptor.row_log = ROW_LOG;

@@ -28,7 +28,7 @@ static CASE: LazyLock<Case> = LazyLock::new(|| {
     let mut features = LayerFeatures::default();
     features.experts = Some(Experts::new(3, 2, true, 11));
     let mut model = int16_with_features(&toy, &[features]);
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         unreachable!()
     };
     descriptor.row_log = ROW_LOG;

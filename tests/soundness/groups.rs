@@ -33,7 +33,7 @@ const SIZES: [usize; 4] = [1, 2, 2, 1];
 const VIOLATED: VerifyError = VerifyError::FinalClaim("constraints, lookups and relations");
 
 fn int16_mut(model: &mut IntegerModel) -> &mut Int16Model {
-    let Descriptor::Language(model) = &mut model.descriptor else {
+    let Descriptor::Int16(model) = &mut model.descriptor else {
         unreachable!()
     };
     model

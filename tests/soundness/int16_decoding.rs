@@ -40,7 +40,7 @@ static CASE: LazyLock<Case> = LazyLock::new(|| {
         ..Int16Toy::default()
     };
     let mut model = int16_with_features(&toy, &[]);
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         unreachable!()
     };
     descriptor.row_log = ROW_LOG;

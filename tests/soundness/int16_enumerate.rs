@@ -536,7 +536,7 @@ fn a_gated_product_has_exactly_one_witness() {
             let mut d = toy::int16_of(&toy::int16(&Int16Toy::default())).clone();
             d.layers[0].activation = (-32_768..32_768).map(|y| y.max(min_activation)).collect();
             d.layers[0].gated = Some(s);
-            let built = build(&Descriptor::Language(d), &exp_tables(), &input, 1);
+            let built = build(&Descriptor::Int16(d), &exp_tables(), &input, 1);
             assert!(
                 if fits {
                     built.is_ok()

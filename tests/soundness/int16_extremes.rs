@@ -100,7 +100,7 @@ fn count_outcomes<T>(
             for change in changes {
                 let mut descriptor = valid_descriptor.clone();
                 change(fields(&mut descriptor).swap_remove(i));
-                let descriptor = Descriptor::Language(descriptor);
+                let descriptor = Descriptor::Int16(descriptor);
                 let is_built = (0..segment_count(&descriptor))
                     .all(|segment| build(&descriptor, &tables, &input, segment).is_ok());
                 counts[usize::from(is_built)] += 1;

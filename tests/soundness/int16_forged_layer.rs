@@ -504,7 +504,7 @@ fn forging_a_norm_is_rejected() {
 #[test]
 fn forging_a_rotation_is_rejected() {
     let change = |m: &mut IntegerModel| {
-        let Descriptor::Language(descriptor) = &mut m.descriptor else {
+        let Descriptor::Int16(descriptor) = &mut m.descriptor else {
             return;
         };
         descriptor.frequencies[1] /= 3;

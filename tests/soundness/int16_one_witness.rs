@@ -45,7 +45,7 @@ fn case_with_ambiguous_biases(sections: &Sections) -> &'static Case {
     // Weight roots do not depend on biases, so the biases can be planted after the registration
     // check has run.
     let mut toy = Toy::new(model);
-    let Descriptor::Language(descriptor) = &mut toy.model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut toy.model.descriptor else {
         panic!("expected an int16 decoder")
     };
     descriptor.layers[0].gate_bias = (0..descriptor.ffn as usize)

@@ -30,7 +30,7 @@ const SAMPLING: Option<Sampling> = Some(Sampling {
 });
 
 fn descriptor_of(model: &mut IntegerModel) -> &mut Int16Model {
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         unreachable!()
     };
     descriptor

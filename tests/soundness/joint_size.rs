@@ -18,7 +18,7 @@ fn registration(name: &str) -> Registered {
     let layers = config.layers;
     let mut descriptor = validate::default_outline(&ModelConfig::Decoder(config)).unwrap();
     let row_log = choose_row_log(&descriptor, layers).unwrap();
-    let Descriptor::Language(model) = &mut descriptor else {
+    let Descriptor::Int16(model) = &mut descriptor else {
         panic!("{name} is not an int16 decoder");
     };
     model.row_log = row_log;

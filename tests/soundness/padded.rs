@@ -38,7 +38,7 @@ static CASE: LazyLock<Case> = LazyLock::new(|| {
         fraction: Some(24),
         ..Int16Toy::default()
     });
-    if let Descriptor::Language(decoder) = &mut model.descriptor {
+    if let Descriptor::Int16(decoder) = &mut model.descriptor {
         decoder.row_log = 12;
         decoder.blowup_log = 1;
     }

@@ -133,7 +133,7 @@ fn has_other_encoding(error: &VerifyError) -> bool {
 
 /// Asserts that the gates agree with the verifier's verdict on a proof.
 pub fn assert_agrees(registered: &Registered, proof: &Proof, verdict: &Result<(), VerifyError>) {
-    if registered.epoch.is_some() || registered.security.is_stretched {
+    if registered.has_hidden_weights() || registered.security.is_stretched {
         return;
     }
     let recorded = record_whole(registered, &proof.write());

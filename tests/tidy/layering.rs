@@ -14,6 +14,8 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-test-support",
         "obelysk-files",
         "obelysk-protocol",
+        "obelysk-chain",
+        "obelysk-wire",
         "obelysk-gates",
         "obelysk-text",
         "obelysk-response",
@@ -51,6 +53,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-test-support",
         "obelysk-files",
         "obelysk-protocol",
+        "obelysk-wire",
         "obelysk-net",
         "obelysk-proxy",
         "obelysk-pool",
@@ -73,11 +76,9 @@ const ORDERS: [&[&str]; 2] = [
     ],
 ];
 /// The only dependencies that `obelysk-protocol` may have.
-const PROTOCOL_DEPENDENCIES: [&str; 8] = [
+const PROTOCOL_DEPENDENCIES: [&str; 6] = [
     "blake2s_simd",
-    "blake3",
     "hex",
-    "rkyv",
     "smallvec",
     "stwo",
     "starknet-types-core",
@@ -284,7 +285,7 @@ fn the_proxy_builds_without_a_prover_a_model_or_the_server() {
     own.dedup();
     assert_eq!(
         own.join(" "),
-        "obelysk-files obelysk-gates obelysk-net obelysk-protocol obelysk-proxy obelysk-response obelysk-text"
+        "obelysk-files obelysk-gates obelysk-net obelysk-protocol obelysk-proxy obelysk-response obelysk-text obelysk-wire"
     );
 }
 

@@ -13,8 +13,10 @@ pub fn strip_comments(text: &str) -> String {
 
 /// The crates that verifiers are built from. Their C bindings are listed separately, because they
 /// need `unsafe`.
-const PROTOCOL_CRATES: [&str; 4] = [
+const PROTOCOL_CRATES: [&str; 6] = [
     "protocol/src",
+    "protocol/chain/src",
+    "protocol/wire/src",
     "protocol/gates/src",
     "protocol/notes/src",
     "protocol/spend/src",

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use lru::LruCache;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 /// An LRU cache keyed by blob.
 #[derive(Debug)]

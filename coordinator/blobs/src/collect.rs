@@ -15,7 +15,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use super::location::{BLOBS_FOLDER, QUARANTINE_FOLDER};
 use super::objects::ObjectInfo;

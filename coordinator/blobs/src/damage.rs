@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use obelysk_protocol::wire::{BlobRef, CHUNK_BYTES, Outline, OutlineBuilder};
+use obelysk_wire::{BlobRef, CHUNK_BYTES, Outline, OutlineBuilder};
 
 use super::location::{QUARANTINE_FOLDER, key_of};
 use super::{BlobError, PersistentStore, READ_BYTES, locked};

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use super::objects::Fault;
 

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use obelysk_net::identity::Id;
-use obelysk_protocol::wire::{BlobRef, Outline};
+use obelysk_wire::{BlobRef, Outline};
 
 use super::location::{BLOBS_FOLDER, QUARANTINE_FOLDER, key_of};
 use super::objects::{BackendFuture, Fault, HashingReader, ObjectBackend, ObjectInfo};

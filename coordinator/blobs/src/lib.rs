@@ -38,7 +38,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use obelysk_protocol::wire::{BlobRef, CHUNK_BYTES, Outline};
+use obelysk_wire::{BlobRef, CHUNK_BYTES, Outline};
 
 use cache::Cache;
 pub use collect::CollectionStats;

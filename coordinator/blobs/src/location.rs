@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use super::bucket::Bucket;
 use super::bucket::credentials::{Credentials, process_variable};

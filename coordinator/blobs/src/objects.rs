@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use obelysk_protocol::wire::{BlobRef, CHUNK_BYTES, Outline, OutlineBuilder};
+use obelysk_wire::{BlobRef, CHUNK_BYTES, Outline, OutlineBuilder};
 
 /// Size of one read from a file: large enough for few system calls, small enough to use little
 /// memory.

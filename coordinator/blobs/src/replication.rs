@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use obelysk_net::transport::{BlobSource, CompleteBlob};
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use super::objects::{Fault, HashingReader};
 use super::{BlobError, Blobs, Inner, PersistentStore, key_of, locked};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use obelysk_net::error::TransportError;
 use obelysk_net::transport::{BlobSource, MemorySource, TransferFuture};
-use obelysk_protocol::wire::{BlobRef, CHUNK_BYTES, Outline};
+use obelysk_wire::{BlobRef, CHUNK_BYTES, Outline};
 
 use super::{BlobError, Blobs, Inner, READ_BYTES, locked};
 

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use obelysk_protocol::wire::Outline;
+use obelysk_wire::Outline;
 use object_store::multipart::{MultipartStore as _, PartId};
 use object_store::path::Path as Key;
 use object_store::{MultipartId, PutPayload};

@@ -196,7 +196,7 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
     /// that an earlier leader accepted.
     fn assemble(&self, challenge: &[u8], pieces: &[&[u8]]) -> Result<Vec<u8>, CheckError> {
         let model = self.registration();
-        if model.epoch.is_some()
+        if model.has_hidden_weights()
             && !model
                 .descriptor
                 .int16()

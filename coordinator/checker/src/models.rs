@@ -76,7 +76,7 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
     fn divides(&self, model: &[u8; 32]) -> bool {
         self.models()
             .get(model)
-            .is_none_or(|model| model.epoch.is_some())
+            .is_none_or(|model| model.has_hidden_weights())
     }
 
     /// Returns a job for calibrating a new node, a different one for each `number`.

@@ -3,7 +3,7 @@
 //! accepted, and closing the job.
 
 use obelysk_net::engine::WorkKind;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use crate::fact::Fact;
 use crate::job::{Challenge, Job};

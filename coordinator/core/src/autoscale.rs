@@ -9,7 +9,7 @@ use std::time::Duration;
 use obelysk_net::backoff::Backoff;
 use obelysk_net::identity::ClusterId;
 use obelysk_net::service::supply::{Fitness, Overview};
-use obelysk_protocol::wire::NodeState;
+use obelysk_wire::NodeState;
 
 /// Time in which a provider's list must reflect a start or a stop.
 const LISTING_DELAY: Duration = Duration::from_secs(60);

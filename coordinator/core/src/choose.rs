@@ -360,7 +360,7 @@ mod tests {
     use std::collections::{BTreeMap, VecDeque};
 
     use obelysk_net::engine::Verdict;
-    use obelysk_protocol::wire::BlobRef;
+    use obelysk_wire::BlobRef;
 
     use super::*;
     use crate::job::{Dispute, ResultRecord};

@@ -2,7 +2,7 @@
 //! in order, before any of its consequences becomes visible.
 
 use obelysk_net::engine::WorkKind;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use crate::outcome::Report;
 use crate::types::{JobId, Needs, NodeId, Work};

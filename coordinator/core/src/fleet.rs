@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use obelysk_net::engine::WorkKind;
-use obelysk_protocol::wire::MAX_CORES;
+use obelysk_wire::MAX_CORES;
 
 use crate::item_cost::{JobEstimates, scale};
 use crate::rate_limit::RateLimiter;

@@ -1,6 +1,6 @@
 //! Rates a GPU node by its GPU. Calibration would measure only how fast its host launches kernels.
 
-use obelysk_protocol::wire::MAX_CORES;
+use obelysk_wire::MAX_CORES;
 
 use crate::fleet::REFERENCE_CORE_SPEED;
 use crate::state::State;
@@ -48,7 +48,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use obelysk_net::engine::{Verdict, WorkKind};
-    use obelysk_protocol::wire::BlobRef;
+    use obelysk_wire::BlobRef;
 
     use super::*;
     use crate::messages::{Effect, Input};

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use obelysk_protocol::wire::PERMILLE;
+use obelysk_wire::PERMILLE;
 
 use crate::inconsistency::Inconsistency;
 use crate::types::{JobId, Needs, NodeId, Work};

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use obelysk_net::engine::{Verdict, WorkKind};
-use obelysk_protocol::wire::BlobRef;
 use obelysk_test_support::SplitMix64;
+use obelysk_wire::BlobRef;
 
 use crate::messages::{Effect, Input};
 use crate::state::State;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use obelysk_protocol::wire::MAX_HELD_EPOCHS;
+use obelysk_wire::MAX_HELD_EPOCHS;
 
 use crate::inconsistency::Inconsistency;
 use crate::types::NodeId;

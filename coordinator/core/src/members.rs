@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use obelysk_protocol::wire::MAX_CORES;
+use obelysk_wire::MAX_CORES;
 
 use crate::job::{ForwardSource, Job};
 use crate::leases::Lease;
@@ -319,7 +319,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use obelysk_net::engine::Verdict;
-    use obelysk_protocol::wire::BlobRef;
+    use obelysk_wire::BlobRef;
 
     use super::*;
     use crate::fact::Fact;

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use obelysk_net::engine::Verdict;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use crate::fact::Fact;
 use crate::outcome::{JobEvent, JobFailure, Report};

@@ -6,7 +6,7 @@
 //! challenge.
 
 use obelysk_net::engine::WorkKind;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use crate::job::{Item, Job};
 use crate::outcome::JobEvent;

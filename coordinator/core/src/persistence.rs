@@ -240,7 +240,7 @@ mod tests {
     use obelysk_coordinator_consensus::Machine as _;
     use obelysk_net::engine::Verdict;
     use obelysk_net::identity::Id;
-    use obelysk_protocol::wire::BlobRef;
+    use obelysk_wire::BlobRef;
 
     use super::*;
     use crate::ledger::Entry;

@@ -3,7 +3,7 @@
 //! *stage* is a node that ran consecutive layers during generation.
 
 use obelysk_net::engine::WorkKind;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use crate::job::{ForwardSource, Job, ResultRecord};
 use crate::limits::MAX_ATTEMPTS;

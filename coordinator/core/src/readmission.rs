@@ -39,7 +39,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use obelysk_net::engine::{Verdict, WorkKind};
-    use obelysk_protocol::wire::BlobRef;
+    use obelysk_wire::BlobRef;
 
     use super::*;
     use crate::messages::{Effect, Input};

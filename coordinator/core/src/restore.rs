@@ -8,7 +8,7 @@
 //! adopted with its epoch; otherwise it is revoked.
 
 use obelysk_coordinator_consensus::MAX_TERM;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use crate::job::{Challenge, Job, ResultRecord};
 use crate::leases::Lease;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use obelysk_protocol::wire::{BlobRef, PERMILLE};
+use obelysk_wire::{BlobRef, PERMILLE};
 
 use crate::fleet::{MAX_CORE_US, max_core_us};
 use crate::job::{CandidateResult, ResultRecord};

@@ -70,7 +70,7 @@ impl Shares {
     }
 
     pub(super) fn set_priority(&mut self, job: JobId, priority: u8) {
-        self.describe(job).priority = priority.min(obelysk_protocol::wire::MAX_PRIORITY);
+        self.describe(job).priority = priority.min(obelysk_wire::MAX_PRIORITY);
     }
 
     pub(super) fn set_owner(&mut self, job: JobId, owner: Owner) {
@@ -104,7 +104,7 @@ impl Shares {
 
     /// Returns the usage of an owner that has saved up its whole credit.
     fn lowest_usage(&self, owner: Owner) -> i128 {
-        let priority = obelysk_protocol::wire::MAX_PRIORITY;
+        let priority = obelysk_wire::MAX_PRIORITY;
         self.served_usage - weighted(self.credit_us, priority, owner.weight)
     }
 

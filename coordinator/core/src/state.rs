@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use obelysk_net::engine::links::LinkStates;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use crate::agenda::Entry;
 use crate::fleet::Fleet;

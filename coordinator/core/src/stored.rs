@@ -55,7 +55,7 @@ mod tests {
     use obelysk_coordinator_consensus::Machine as _;
     use obelysk_net::engine::WorkKind;
     use obelysk_net::identity::Id;
-    use obelysk_protocol::wire::BlobRef;
+    use obelysk_wire::BlobRef;
 
     use super::*;
     use crate::ledger::{Entry, Ledger, Roster};

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 /// Maximum number of tickets remembered; beyond it the oldest is dropped. A registration has dozens
 /// to thousands of tickets, and a client only retries with its latest one.

@@ -5,7 +5,7 @@
 //! masks reveal the hidden values. The first challenge is therefore recorded as a durable fact that
 //! outlives both its job and its leader, and any job that would need a different challenge fails.
 
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use crate::fact::Fact;
 use crate::messages::Effect;

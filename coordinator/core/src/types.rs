@@ -4,7 +4,7 @@
 use std::fmt;
 
 use obelysk_net::engine::WorkKind;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 /// A node's number, assigned by the server; 0 is the referee, the coordinator's own prover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

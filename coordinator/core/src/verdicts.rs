@@ -316,7 +316,7 @@ impl State {
 mod tests {
     use std::collections::BTreeSet;
 
-    use obelysk_protocol::wire::BlobRef;
+    use obelysk_wire::BlobRef;
 
     use super::*;
     use crate::job::{Challenge, Job, ResultRecord};

@@ -242,7 +242,7 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use obelysk_protocol::wire::BlobRef;
+    use obelysk_wire::BlobRef;
 
     use super::*;
     use crate::messages::{Effect, Input};

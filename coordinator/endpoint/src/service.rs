@@ -222,7 +222,7 @@ impl Service {
         let registered = &model.about.registered;
         // Only a registration with hidden weights has an epoch.
         let greedy_only =
-            registered.epoch.is_some() && self.hidden_sampling == HiddenSampling::Greedy;
+            registered.has_hidden_weights() && self.hidden_sampling == HiddenSampling::Greedy;
         registered
             .descriptor
             .logit_fraction()
@@ -233,7 +233,8 @@ impl Service {
     /// Whether a client may choose the seed, and so the sampling noise on this model's logits. With
     /// hidden weights (a registration with an epoch), the policy decides.
     fn accepts_raw_seed(&self, model: &Model) -> bool {
-        model.about.registered.epoch.is_none() || self.hidden_sampling == HiddenSampling::ClientSeed
+        !model.about.registered.has_hidden_weights()
+            || self.hidden_sampling == HiddenSampling::ClientSeed
     }
 
     /// Returns one seed derivation per prompt, or an empty list if the request's seeds are not

@@ -10,7 +10,7 @@ use obelysk_net::identity::{
 };
 use obelysk_net::transport::Fingerprint;
 use obelysk_net::transport::rustls::pki_types::CertificateDer;
-use obelysk_protocol::wire::Enrol;
+use obelysk_wire::Enrol;
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::authority::ADMIN_CERT_LIFETIME_S;

@@ -249,7 +249,7 @@ impl Proxy {
     ) -> Option<Digest> {
         let sampling = request.sampling()?;
         // With hidden weights a server replaces a seed, so it gets a nonce instead.
-        let hides_weights = self.model.registered.epoch.is_some();
+        let hides_weights = self.model.registered.has_hidden_weights();
         let key = self.model.offer.seed_key.filter(|_| hides_weights);
         let key = key.map(|key| key.to_string());
         // A server that knows a nonce could choose a key for it, so a new key gets new nonces.

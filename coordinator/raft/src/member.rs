@@ -8,7 +8,7 @@ pub const MAX_MEMBERS: usize = 7;
 /// Maximum number of removed members that a cluster remembers: one a week for twenty years.
 pub(crate) const MAX_REMOVED: usize = 1024;
 /// Maximum length of a member's `host:port`. A DNS name has up to 253 bytes.
-pub(crate) const MAX_MEMBER_ADDRESS_BYTES: usize = obelysk_protocol::wire::MAX_ADDRESS_BYTES;
+pub(crate) const MAX_MEMBER_ADDRESS_BYTES: usize = obelysk_wire::MAX_ADDRESS_BYTES;
 
 /// All members in the configuration by id, including learners.
 pub type Members = BTreeMap<u64, Member>;

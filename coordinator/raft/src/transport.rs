@@ -25,7 +25,7 @@ use obelysk_net::transport::{
     public_key, read_message, receive_blob, send_chunks, write_message,
 };
 use obelysk_net::watch::WatchExt as _;
-use obelysk_protocol::wire::{
+use obelysk_wire::{
     BlobRef, MAX_CONTROL_BYTES, Message as Frame, PeerBulk, PeerEntry, PeerHello, PeerMessage,
 };
 use raft::eraftpb::{Message, MessageType};

@@ -2,7 +2,7 @@
 
 use crate::error::RequestError;
 use obelysk_net::identity::Id;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;

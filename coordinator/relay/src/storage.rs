@@ -11,7 +11,7 @@ use crate::parts::Parts;
 use crate::report::{ForwardingState, NewReport, Report, ReportFile};
 use obelysk_coordinator_blobs::Blobs;
 use obelysk_net::identity::unix_now;
-use obelysk_protocol::wire::{BlobRef, CHUNK_BYTES};
+use obelysk_wire::{BlobRef, CHUNK_BYTES};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -12,7 +12,7 @@ use obelysk_net::error::TransportError;
 use obelysk_net::identity::{Id, NodeKeyId};
 use obelysk_net::transport::quinn::Connection;
 use obelysk_net::transport::{read_message, write_message};
-use obelysk_protocol::wire::{
+use obelysk_wire::{
     AdminDone, ClientEntry, ClientNew, Clients, Enrolled, MAX_PAGE, MAX_TEXT_BYTES, Message,
     Models, NodeEntry, NodeState, Nodes, Refused, TokenEntry, TokenMade, Tokens,
 };

@@ -10,7 +10,7 @@ use obelysk_coordinator_core::{JobId, NodeId};
 use obelysk_coordinator_identity::AdmissionError;
 use obelysk_net::engine::WorkKind;
 use obelysk_net::identity::{NodeKeyId, unix_now};
-use obelysk_protocol::wire::{
+use obelysk_wire::{
     BlobRef, ItemEntry, ItemPhase, JobEntry, JobItems, JobLog, JobState, Jobs, LogEntry, MAX_PAGE,
     MAX_TEXT_BYTES, Message, NodeState, Status, WorkerEntry, Workers,
 };

@@ -9,7 +9,7 @@ use obelysk_net::error::TransportError;
 use obelysk_net::identity::{JoinStatement, unix_now};
 use obelysk_net::transport::quinn::{Connection, SendStream};
 use obelysk_net::transport::{connection_error, read_message_within, write_message};
-use obelysk_protocol::wire::{Enrol, Enrolled, MAX_ENROL_BYTES, Message, Probed};
+use obelysk_wire::{Enrol, Enrolled, MAX_ENROL_BYTES, Message, Probed};
 
 use crate::connection_limits::HalfOpenSlot;
 use crate::limits::HANDSHAKE_TIMEOUT;

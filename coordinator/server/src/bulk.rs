@@ -14,9 +14,7 @@ use obelysk_net::transport::{
     BlobSource, CompleteBlob, MemorySource, answer_fetch, answer_offer, answer_offer_with_progress,
     write_message,
 };
-use obelysk_protocol::wire::{
-    BlobAt, BlobFetch, BlobOffer, BlobRef, BlobStored, MAX_TEXT_BYTES, Message,
-};
+use obelysk_wire::{BlobAt, BlobFetch, BlobOffer, BlobRef, BlobStored, MAX_TEXT_BYTES, Message};
 
 use crate::commands::Command;
 use crate::models::NodeGrants;

@@ -14,7 +14,7 @@ use obelysk_net::transport::quinn::{
 use obelysk_net::transport::{
     answer_blob, connection_error, read_message, receive_blob, write_message,
 };
-use obelysk_protocol::wire::{
+use obelysk_wire::{
     BlobRef, BlobStored, ClientHello, Event, JobAccepted, JobDone, JobFailed, MAX_TEXT_BYTES,
     Message, PhaseTime,
 };

@@ -16,7 +16,7 @@ use obelysk_net::service::jobs::{
 };
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use crate::accounts::{Owner, is_cancellation};
 use crate::client::confirms_download;

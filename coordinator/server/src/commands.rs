@@ -12,7 +12,7 @@ use obelysk_net::engine::links::LinkStates;
 use obelysk_net::identity::NodeKeyId;
 use obelysk_net::service::gpu::GpuReport;
 use obelysk_net::service::jobs::JobState;
-use obelysk_protocol::wire::{BlobRef, Message, NodeState};
+use obelysk_wire::{BlobRef, Message, NodeState};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::calibration::results::Calibration;
@@ -170,7 +170,7 @@ pub(super) struct SessionHandle {
 #[derive(Debug)]
 pub(super) struct JoinRequest {
     pub(super) key: NodeKeyId,
-    pub(super) hello: obelysk_protocol::wire::NodeHello,
+    pub(super) hello: obelysk_wire::NodeHello,
     pub(super) calibration: Option<Calibration>,
     pub(super) session: SessionHandle,
     pub(super) reply: oneshot::Sender<Result<NodeId, JoinRefusal>>,

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use obelysk_net::engine::{Checker, GroupWork, Verdict, WorkKind};
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of stored cases, far more than a fleet has dishonest nodes. Further cases are

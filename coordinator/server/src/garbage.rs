@@ -6,7 +6,7 @@ use std::time::Duration;
 use obelysk_coordinator_consensus::Role;
 use obelysk_net::identity::Id as ModelId;
 use obelysk_net::watch::WatchExt as _;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use crate::models;
 use crate::shared::Shared;

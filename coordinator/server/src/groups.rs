@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use obelysk_coordinator_core::{Input, JobId};
-use obelysk_protocol::wire::{Assign, BlobRef};
+use obelysk_wire::{Assign, BlobRef};
 
 use crate::commands::Command;
 use crate::generation::uploads::fetch_state;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use obelysk_coordinator_core::ledger::MAX_SEGMENTS;
 use obelysk_coordinator_core::{Input, JobId};
 use obelysk_net::submit::JobResult;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::accounts::{MODEL_NOT_ALLOWED, NewJob, Owner};

@@ -2,7 +2,7 @@
 
 use obelysk_net::engine::links::{LinkStates, STATE_MISSING};
 use obelysk_net::engine::{CheckError, Checker};
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use crate::accounts::Owner;
 use crate::commands::{Command, ask};

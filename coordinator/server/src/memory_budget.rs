@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use obelysk_coordinator_blobs::Blobs;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Accounting granularity. Every blob counts as at least this many bytes.

@@ -14,7 +14,7 @@ use obelysk_net::engine::Checker;
 use obelysk_net::identity::Id;
 use obelysk_net::models::{MAX_MANIFEST_BYTES, ModelFile, ModelManifest, REGISTERED_FILE};
 use obelysk_net::service::catalog::{MAX_NAME_BYTES, is_valid_name};
-use obelysk_protocol::wire::{BlobRef, MAX_PAGE, Message, ModelEntry};
+use obelysk_wire::{BlobRef, MAX_PAGE, Message, ModelEntry};
 use tokio::sync::watch;
 
 /// Maximum number of published models. A cluster serves only a few.

@@ -12,7 +12,7 @@ use obelysk_coordinator_identity::AdmissionError;
 use obelysk_coordinator_raft::member::{ChangeError, Member};
 use obelysk_coordinator_raft::{Membership, RaftConsensus};
 use obelysk_net::watch::WatchExt as _;
-use obelysk_protocol::wire::{
+use obelysk_wire::{
     AdminDone, Coordinators, MAX_ADDRESSES, MAX_TEXT_BYTES, Message, PeerEntry, PeerState, Peers,
     Refused,
 };

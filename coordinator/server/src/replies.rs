@@ -3,7 +3,7 @@
 use obelysk_net::error::TransportError;
 use obelysk_net::transport::quinn::SendStream;
 use obelysk_net::transport::write_message;
-use obelysk_protocol::wire::{Coordinators, MAX_TEXT_BYTES, Message, Refused};
+use obelysk_wire::{Coordinators, MAX_TEXT_BYTES, Message, Refused};
 
 /// Sends a refusal with its reason and finishes the stream.
 pub(super) async fn refuse(

@@ -30,7 +30,7 @@ use obelysk_coordinator_identity::Admissions;
 use obelysk_net::engine::{Checker, Engine};
 use obelysk_net::identity::{NodeKeyId, unix_now};
 use obelysk_net::watch::WatchExt as _;
-use obelysk_protocol::wire::{Goodbye, MAX_TEXT_BYTES, Message, Refused};
+use obelysk_wire::{Goodbye, MAX_TEXT_BYTES, Message, Refused};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use crate::accounts::Accounts;

@@ -19,9 +19,7 @@ use obelysk_net::transport::{
     CLOSE_DONE, CLOSE_PROTOCOL, connection_error, public_key, raise_limits_for_client,
     raise_limits_for_member, read_message, write_message,
 };
-use obelysk_protocol::wire::{
-    ALPN_JOIN, Goodbye, Message, Models, NodeHello, Welcome, WireError, WorkKind,
-};
+use obelysk_wire::{ALPN_JOIN, Goodbye, Message, Models, NodeHello, Welcome, WireError, WorkKind};
 use tokio::sync::{broadcast, mpsc};
 
 use crate::accounts::Owner;

@@ -16,7 +16,7 @@ use obelysk_coordinator_core::{JobId, NodeId};
 use obelysk_net::backoff::Backoff;
 use obelysk_net::transport::{BlobSource, MemorySource};
 use obelysk_net::watch::WatchExt as _;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 

@@ -4,7 +4,7 @@
 use obelysk_coordinator_core::DEFAULT_PRIORITY;
 use obelysk_net::CoordinatorAddress;
 use obelysk_net::submit::{JobResult, SubmitError, submit};
-use obelysk_protocol::wire::Event;
+use obelysk_wire::Event;
 
 use crate::config::CoordinatorError;
 pub use obelysk_net::submit::Submitter;

@@ -7,7 +7,7 @@ use obelysk_net::models::REGISTERED_FILE;
 use obelysk_net::service::tasks::MAX_PAYLOAD_BYTES;
 use obelysk_net::usage::format_bytes;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use crate::accounts::{ModelOwners, Owner};
 use crate::models::PublishError;

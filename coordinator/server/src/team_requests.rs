@@ -9,7 +9,7 @@ use obelysk_net::error::TransportError;
 use obelysk_net::identity::{Id, NodeKeyId};
 use obelysk_net::transport::quinn::{Connection, SendStream};
 use obelysk_net::transport::{read_message, write_message};
-use obelysk_protocol::wire::{MAX_TEXT_BYTES, Message, Models, Refused};
+use obelysk_wire::{MAX_TEXT_BYTES, Message, Models, Refused};
 
 use crate::accounts::Owner;
 use crate::admin::{IDLE_TIMEOUT, published_message, withdrawn_message};

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use obelysk_net::identity::NodeKeyId;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 /// Time after a team's last file at which its files are forgotten, as the store then deletes the unpublished ones.
 const MAX_IDLE: Duration = Duration::from_secs(3600);

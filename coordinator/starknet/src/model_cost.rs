@@ -6,8 +6,8 @@ use crate::fee::{Bid, Bound, Bounds, MAX_L2_GAS, MIN_L2_PRICE, strk, strk_rounde
 use crate::forecast::{Forecast, JOIN_LABEL, input_error};
 use crate::network::Network;
 use crate::session::MAX_STEPS;
-use obelysk_protocol::chain::calls::{self, Limits, MAX_CALL};
-use obelysk_protocol::chain::{Program, ProgramError, Shape, approximate_programs, programs};
+use obelysk_chain::calls::{self, Limits, MAX_CALL};
+use obelysk_chain::{Program, ProgramError, Shape, approximate_programs, programs};
 use obelysk_protocol::circuit::descriptor::MAX_INT8_TOKENS;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};

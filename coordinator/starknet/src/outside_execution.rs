@@ -8,7 +8,7 @@
 
 use crate::ChainError;
 use crate::transaction::Call;
-use obelysk_protocol::chain::calls::CARRIER_FELTS;
+use obelysk_chain::calls::CARRIER_FELTS;
 use serde_json::{Value, json};
 use starknet_rust_core::types::Felt;
 use starknet_rust_core::utils::{

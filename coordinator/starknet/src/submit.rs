@@ -16,11 +16,11 @@ use crate::fee::MAX_L2_GAS;
 use crate::release::VERIFIER_ADDRESS;
 use crate::session::Step;
 use crate::transaction::Call;
-use obelysk_protocol::chain::calls::{
+use obelysk_chain::calls::{
     self, ContractCall, Limits, MAX_CARRIED, MAX_TRANSACTION, SessionCalls,
     session_calls_with_division, shape_of,
 };
-use obelysk_protocol::chain::{Division, Program, parse, programs, session_with};
+use obelysk_chain::{Division, Program, parse, programs, session_with};
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::aggregate::verify_registered;
 use obelysk_protocol::verifier::bytes::Reader;

@@ -9,7 +9,7 @@ use obelysk_net::service;
 use obelysk_net::service::task_jobs::NODE_SERVICE;
 use obelysk_net::service::tasks::{Blob, Order, Report, Resources};
 use obelysk_net::transport::{connect, read_message, write_message};
-use obelysk_protocol::wire::{BlobRef, Message, NodeHello};
+use obelysk_wire::{BlobRef, Message, NodeHello};
 use serde_json::{Value, json};
 use std::fs;
 use std::time::Duration;

@@ -29,7 +29,7 @@ fn a_registrars_scale_passes_a_tolerance_only_with_a_warning() {
         copy_private_folder(&golden_path(MODEL), &home.path(folder));
     }
     let mut scaled = Registered::read(&home.read("scaled/registered.obr")).unwrap();
-    let Descriptor::Language(decoder) = &mut scaled.descriptor else {
+    let Descriptor::Int16(decoder) = &mut scaled.descriptor else {
         panic!("an int16 decoder");
     };
     decoder.head.fraction = Some(40);

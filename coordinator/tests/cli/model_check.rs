@@ -43,7 +43,7 @@ impl ReceivedRegistration {
 
     fn with_descriptor(&self, change: impl FnOnce(&mut Int16Model)) -> Self {
         let mut changed = self.clone();
-        let Descriptor::Language(descriptor) = &mut changed.registered.descriptor else {
+        let Descriptor::Int16(descriptor) = &mut changed.registered.descriptor else {
             panic!("a 16-bit decoder")
         };
         change(descriptor);

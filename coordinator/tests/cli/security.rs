@@ -112,7 +112,7 @@ fn hidden_weights_are_stretched_in_proofs_and_links() {
         hidden_weights: true,
         ..Int16Toy::default()
     });
-    if let Descriptor::Language(descriptor) = &mut model.descriptor {
+    if let Descriptor::Int16(descriptor) = &mut model.descriptor {
         descriptor.row_log = 17;
     }
     model.save(&sandbox.path("source"), None).unwrap();
@@ -227,7 +227,7 @@ fn merged_layers_reach_the_level() {
         ..Int16Toy::default()
     })
     .descriptor;
-    if let Descriptor::Language(model) = &mut descriptor {
+    if let Descriptor::Int16(model) = &mut descriptor {
         model.row_log = 12;
     }
     let groups = Groups::from_sizes([9, 1]).unwrap();
@@ -262,7 +262,7 @@ fn hidden_weights_with_long_rows_are_stretched_to_reach_110_bits() {
     .descriptor;
     let circuits = circuits(&descriptor, &blank_input(&descriptor, 4096));
     for (row_log, is_stretched) in [(16, false), (17, true), (22, true)] {
-        if let Descriptor::Language(model) = &mut descriptor {
+        if let Descriptor::Int16(model) = &mut descriptor {
             model.row_log = row_log;
         }
         let model = registration(&descriptor, Security::Bits110, 3);
@@ -328,7 +328,7 @@ fn default_registration(name: &str, level: Security) -> Registered {
     let mut descriptor = outline(name);
     let layers = preset::named(name).unwrap().layers as usize;
     let choice = groups::choose(&descriptor, layers, None).unwrap();
-    let Descriptor::Language(decoder) = &mut descriptor else {
+    let Descriptor::Int16(decoder) = &mut descriptor else {
         unreachable!()
     };
     decoder.layers = vec![decoder.layers[0].clone(); layers];

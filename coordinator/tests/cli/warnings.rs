@@ -227,7 +227,7 @@ fn a_newer_registration_verifies_and_inspects_an_older_proof() {
     let mut registered = ModelFolder::open_any(&home.path("model"))
         .unwrap()
         .registered;
-    let Descriptor::Language(decoder) = &mut registered.descriptor else {
+    let Descriptor::Int16(decoder) = &mut registered.descriptor else {
         panic!("an int16 decoder")
     };
     // Adding the number of fractional bits of a logit, which sampling needs, changes the model id

@@ -28,13 +28,13 @@ use obelysk_node::model_cache::ModelStorage;
 use obelysk_node::{Leave, Node, NodeSettings, ProverEngine};
 use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::mode::Mode;
-use obelysk_protocol::wire::{BlobRef, Message, ModelPublish, ModelsAfter, NodeHello};
 use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::{NodeBackend, NodeSuite};
 use obelysk_shard::local;
 use obelysk_shard::registration::{group_tree_path, register_groups};
 use obelysk_test_support::bucket::BucketServer;
+use obelysk_wire::{BlobRef, Message, ModelPublish, ModelsAfter, NodeHello};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use obelysk_coordinator::core::{Effect, Fact, Input, JobId, NodeId, Policy, State, Work};
 use obelysk_net::engine::{Verdict, WorkKind};
-use obelysk_protocol::wire::BlobRef;
 use obelysk_test_support::SplitMix64;
+use obelysk_wire::BlobRef;
 
 const MODEL: [u8; 32] = [7; 32];
 const JOB: JobId = JobId([1; 32]);

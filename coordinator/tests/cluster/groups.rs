@@ -179,7 +179,7 @@ async fn the_passes_of_a_long_text_stay_in_their_group() {
         positions: 8192,
         ..Int16Toy::default()
     });
-    if let Descriptor::Language(decoder) = &mut model.descriptor {
+    if let Descriptor::Int16(decoder) = &mut model.descriptor {
         decoder.row_log = 16;
         decoder.layers[0].window = 64;
     }

@@ -42,7 +42,7 @@ fn register(groups: Option<Groups>) -> Fixture {
         hidden_weights: true,
         ..Int16Toy::default()
     });
-    if let Descriptor::Language(decoder) = &mut model.descriptor {
+    if let Descriptor::Int16(decoder) = &mut model.descriptor {
         decoder.row_log = 16;
     }
     let dir = tempfile::tempdir().expect("folder");

@@ -45,7 +45,7 @@ fn model() -> IntegerModel {
         hidden_weights: true,
         ..Int16Toy::default()
     });
-    if let Descriptor::Language(decoder) = &mut model.descriptor {
+    if let Descriptor::Int16(decoder) = &mut model.descriptor {
         decoder.row_log = 14;
     }
     model

@@ -13,9 +13,7 @@ use obelysk_net::identity::{
 };
 use obelysk_net::transport::quinn::{Connection, Endpoint};
 use obelysk_net::transport::{connect_alpn, connect_any, connect_over};
-use obelysk_protocol::wire::{
-    ALPN_JOIN, Enrol, Enrolled, MAX_ENROL_BYTES, Message, NodesAfter, Probe,
-};
+use obelysk_wire::{ALPN_JOIN, Enrol, Enrolled, MAX_ENROL_BYTES, Message, NodesAfter, Probe};
 
 use crate::loopback::{TIMEOUT, start};
 use crate::toy::toy;

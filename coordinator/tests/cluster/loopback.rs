@@ -19,7 +19,7 @@ use obelysk_net::transport::quinn::Connection;
 use obelysk_net::transport::{connect, connect_alpn, read_message};
 use obelysk_netem::{Faults, UdpRelay};
 use obelysk_node::{ExitReason, Node, NodeSettings};
-use obelysk_protocol::wire::{FrameHeader, MAX_CONTROL_BYTES, Message, MessageId, ResultAck};
+use obelysk_wire::{FrameHeader, MAX_CONTROL_BYTES, Message, MessageId, ResultAck};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 

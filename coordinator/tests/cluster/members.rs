@@ -17,7 +17,7 @@ use obelysk_net::transport::{
     connect, connection_error, read_message, with_close_reason, write_message,
 };
 use obelysk_node::{ExitReason, Node, NodeSettings};
-use obelysk_protocol::wire::{
+use obelysk_wire::{
     AdminsRevoke, ClientRevoke, ClientsAfter, Message, NodeDrain, NodeEvict, NodeHello, NodeState,
     NodesAfter, Refused, Renew, TokenNew, TokenRevoke,
 };

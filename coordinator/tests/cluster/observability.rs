@@ -20,7 +20,7 @@ use obelysk_net::error::TransportError;
 use obelysk_net::identity::send_request;
 use obelysk_net::transport::connect;
 use obelysk_node::{Node, NodeSettings};
-use obelysk_protocol::wire::{
+use obelysk_wire::{
     BlobRef, ItemPhase, JobItemsGet, JobLogAfter, JobState, JobsAfter, Message, StatusGet,
     WorkersAfter,
 };

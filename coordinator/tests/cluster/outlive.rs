@@ -23,8 +23,8 @@ use obelysk_net::engine::{WorkKind, WorkRequest};
 use obelysk_net::identity::IdentityStore;
 use obelysk_net::transport::{CLOSE_DONE, connect, fetch, read_message, store, write_message};
 use obelysk_node::{Node, NodeSettings};
-use obelysk_protocol::wire::{BlobRef, ClientHello, JobDone, Message, SubmitOnce};
 use obelysk_test_support::bucket::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
+use obelysk_wire::{BlobRef, ClientHello, JobDone, Message, SubmitOnce};
 
 /// Environment variables that give the child process its state folder and its port.
 const FOLDER_VARIABLE: &str = "OBELYSK_TEST_FOLDER";
@@ -234,7 +234,7 @@ async fn sigkill_of_the_coordinator_in_any_phase_loses_no_accepted_work() {
         let spec = spec.clone();
         let reconnects = reconnects.clone();
         async move {
-            let count_reconnects = |event: &obelysk_protocol::wire::Event| {
+            let count_reconnects = |event: &obelysk_wire::Event| {
                 *reconnects.lock().expect("the lock is not poisoned") +=
                     u32::from(event.text.contains("calling again"));
             };

@@ -10,7 +10,7 @@ use obelysk_net::identity::{Credential, new_client, send_request};
 use obelysk_net::service::jobs::{self, JobState, Submission};
 use obelysk_net::service::{Dialer, ServiceError, accounts};
 use obelysk_net::transport::{CLOSE_DONE, connect, read_message, store, write_message};
-use obelysk_protocol::wire::{BlobRef, ClientHello, Message, StatusGet, SubmitOnce};
+use obelysk_wire::{BlobRef, ClientHello, Message, StatusGet, SubmitOnce};
 
 use crate::joining::coordinator_address;
 use crate::loopback::{FaultyEngine, Outcome, TIMEOUT, admissions, config, node};

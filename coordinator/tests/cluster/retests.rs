@@ -12,7 +12,7 @@ use obelysk_net::identity::{IdentityStore, send_request};
 use obelysk_net::service::gpu::GpuReport;
 use obelysk_net::transport::connect;
 use obelysk_node::{ExitReason, Node, NodeSettings};
-use obelysk_protocol::wire::{Message, NodeEntry, NodeState, NodesAfter};
+use obelysk_wire::{Message, NodeEntry, NodeState, NodesAfter};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;

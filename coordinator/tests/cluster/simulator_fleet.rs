@@ -17,8 +17,8 @@ use obelysk_coordinator::core::{
     Effect, Input, JobEvent, JobId, Needs, NodeId, Policy, State, Work,
 };
 use obelysk_net::engine::WorkKind;
-use obelysk_protocol::wire::BlobRef;
 use obelysk_test_support::{SplitMix64, quick_or_long};
+use obelysk_wire::BlobRef;
 
 const POLICY: Policy = Policy {
     lease_ms: 60_000,

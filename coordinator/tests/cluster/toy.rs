@@ -10,7 +10,7 @@ use obelysk_net::engine::{
     WorkOutput, WorkRequest,
 };
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 pub const MODEL: [u8; 32] = [7; 32];
 /// Begins the failure of a simulated assembly, and is followed by the contested group.

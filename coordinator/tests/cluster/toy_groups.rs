@@ -13,7 +13,7 @@ use obelysk_net::engine::{CheckError, EngineError, GroupChecker, GroupWork, Verd
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 const DIGEST_BYTES: usize = size_of::<Digest>();
 

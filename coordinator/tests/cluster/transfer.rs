@@ -17,7 +17,7 @@ use obelysk_net::engine::WorkRequest;
 use obelysk_net::identity::IdentityStore;
 use obelysk_netem::{Faults, UdpRelay};
 use obelysk_node::{Node, NodeSettings};
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 const MIB: u64 = 1 << 20;
 

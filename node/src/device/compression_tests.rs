@@ -27,7 +27,7 @@ fn a_step_has_the_same_bytes_on_a_sound_a_full_and_a_faulty_gpu() {
     };
     let sound = prove_with(device.with_budget(1 << 30), 1);
     assert_eq!(sound.proving_fallback().map(|it| it.reason), None);
-    let DeviceEngine::Card(sound) = sound else {
+    let DeviceEngine::Gpu(sound) = sound else {
         panic!("a device was given")
     };
     assert!(sound.gpu.backend().device().peak_bytes() > 1 << 20);

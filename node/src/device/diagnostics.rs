@@ -9,7 +9,7 @@ use obelysk_protocol::transcript::HashSuite;
 impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     /// Measures the GPU's peak rates, and returns [`GpuReport::layer_us`].
     pub(crate) fn measure_gpu(&self) -> Option<u64> {
-        let Self::Card(engine) = self else {
+        let Self::Gpu(engine) = self else {
             return None;
         };
         match engine.gpu.backend().estimate_layer_seconds() {
@@ -30,13 +30,13 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     pub(crate) fn describe_gpu(&self, layer_us: Option<u64>) -> Option<GpuReport> {
         match self {
             Self::Cpu(_) => None,
-            Self::Card(engine) => Some(GpuReport::new(layer_us, engine.is_lost())),
+            Self::Gpu(engine) => Some(GpuReport::new(layer_us, engine.is_lost())),
         }
     }
 
     /// Drops the weights and values that a GPU node holds, on the GPU and in host memory.
     pub(crate) fn forget_all(&self) {
-        if let Self::Card(engine) = self {
+        if let Self::Gpu(engine) = self {
             engine.gpu.forget_all();
             engine.cpu.forget_all();
         }
@@ -45,7 +45,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     /// Repeats the self-test of a GPU that is in use. One that fails is not used again.
     pub(crate) fn test_gpu(&self) -> Result<(), EngineError> {
         match self {
-            Self::Card(engine) if !engine.is_lost() => {
+            Self::Gpu(engine) if !engine.is_lost() => {
                 engine.gpu.backend().test_again().map_err(|error| {
                     if !error.is_full() {
                         engine.mark_lost();
@@ -53,7 +53,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
                     engine_error(&error, "")
                 })
             }
-            Self::Card(_) | Self::Cpu(_) => Ok(()),
+            Self::Gpu(_) | Self::Cpu(_) => Ok(()),
         }
     }
 }

@@ -16,7 +16,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     pub(crate) fn encoder(&self) -> Encoder<'static> {
         match self {
             Self::Cpu(_) => Encoder::default(),
-            Self::Card(engine) => {
+            Self::Gpu(engine) => {
                 Encoder::on_gpu(Arc::new(engine.for_suite::<S>()), engine.gpu_only)
             }
         }

@@ -9,7 +9,7 @@ use std::sync::PoisonError;
 impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     /// Returns the work that the CPU has taken over from the GPU, if there is any.
     pub(crate) fn proving_fallback(&self) -> Option<ProvingFallback> {
-        let Self::Card(engine) = self else {
+        let Self::Gpu(engine) = self else {
             return None;
         };
         let recorded = engine.fallback.lock();
@@ -20,7 +20,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
 
     /// Marks the GPU as lost if it fails its self-test. Blocking.
     pub(crate) fn check_gpus(&self) {
-        if let Self::Card(engine) = self
+        if let Self::Gpu(engine) = self
             && !engine.is_lost()
             && let Err(error) = engine.gpu.backend().test_again()
             && !error.is_full()

@@ -10,13 +10,13 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     pub(crate) fn generation_gpus(&self) -> Vec<GenerationGpu> {
         match self {
             Self::Cpu(_) => Vec::new(),
-            Self::Card(engine) => engine.gpu.backend().generation_gpus(),
+            Self::Gpu(engine) => engine.gpu.backend().generation_gpus(),
         }
     }
 
     /// Frees the GPU memory that caches values for later work items.
     pub(crate) fn free_gpu_caches(&self) {
-        if let Self::Card(engine) = self {
+        if let Self::Gpu(engine) = self {
             engine.gpu.free_gpu_caches();
             engine.gpu.backend().release_pooled_memory();
         }
@@ -24,7 +24,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
 
     /// Lets this engine's GPUs gather weights from these models, instead of uploading them.
     pub(crate) fn gather_from(&self, models: &ResidentModels) {
-        if let Self::Card(engine) = self {
+        if let Self::Gpu(engine) = self {
             engine.gpu.backend().shared_gpus().gather_from(models);
         }
     }
@@ -104,7 +104,7 @@ mod tests {
                     extra: Vec::new(),
                 };
                 engine.run(&request, &[], &|_| ()).unwrap();
-                let DeviceEngine::Card(engine) = &engine else {
+                let DeviceEngine::Gpu(engine) = &engine else {
                     unreachable!("the engine has a device")
                 };
                 let launches = engine.gpu.backend().device().take_driver_calls().launches;

@@ -44,7 +44,7 @@ fn engine(devices: Vec<Host>, models: &[ModelFolder]) -> TestEngine {
 
 /// Returns the number of kernels that each GPU has launched since the last call.
 fn take_launches(engine: &TestEngine) -> Vec<usize> {
-    let DeviceEngine::Card(engine) = engine else {
+    let DeviceEngine::Gpu(engine) = engine else {
         return Vec::new();
     };
     let devices = engine.gpu.backend().devices();
@@ -152,7 +152,7 @@ fn hidden_job(dir: &Path, groups: Option<&Groups>) -> (ModelFolder, JobSpec) {
         hidden_weights: true,
         ..Int16Toy::default()
     });
-    if let Descriptor::Language(decoder) = &mut model.descriptor {
+    if let Descriptor::Int16(decoder) = &mut model.descriptor {
         // Rows must be long enough for the random tails.
         decoder.row_log = 16;
     }

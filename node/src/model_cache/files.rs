@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use obelysk_model::check::Checker;
 use obelysk_protocol::transcript::Poseidon252;
-use obelysk_protocol::wire::BlobRef;
 use obelysk_runtime::Error;
 use obelysk_shard::prover::commitment::RegistrationError;
 use obelysk_shard::registration::{Codewords, RegisterError, oracle_path, rebuild_tables};
+use obelysk_wire::BlobRef;
 
 use super::ungrouped::committed_file_bytes;
 use obelysk_net::error::TransportError;

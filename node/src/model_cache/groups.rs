@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use obelysk_model::StoredModel;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
-use obelysk_protocol::wire::BlobRef;
 use obelysk_shard::prover::group_tree::GroupTree;
 use obelysk_shard::registration::{group_tree_path, rebuild_group};
+use obelysk_wire::BlobRef;
 
 use super::files::{CachedModel, commit_error, invalid_model, remove_if_invalid};
 use super::{DOWNLOAD_PERMILLE, FetchProgress, Files, ModelCache, PinnedSegment, run_blocking};
@@ -49,7 +49,7 @@ impl CachedModel {
             StoredModel::open(path, 0).map_err(|e| invalid_model(model, &e.to_string()))?;
         let registered = &self.folder.registered;
         let built = match registered.suite() {
-            _ if registered.epoch.is_some() => {
+            _ if registered.has_hidden_weights() => {
                 hidden::rebuild_group(encoder, &self.folder, &weights, group)
             }
             Poseidon252::ID => {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use obelysk_net::service::supply::Obstacle;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use super::ModelCache;
 use obelysk_net::identity::Id;

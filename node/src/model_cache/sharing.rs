@@ -11,7 +11,7 @@ use obelysk_model::bounded_cache::BoundedCache;
 use obelysk_net::identity::Id;
 use obelysk_net::service::weights::{self, Offer, Request, SourceKeys};
 use obelysk_net::service::{self, Opening, ServiceError, read_opening};
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use quinn::Connection;
 use tokio::task::JoinSet;
 

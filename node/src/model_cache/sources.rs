@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use obelysk_net::identity::Id;
 use obelysk_net::service::weights::{self, Answer, Request, Ticket, Wanted};
 use obelysk_net::service::{self, ServiceError};
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use quinn::{Connection, RecvStream, SendStream};
 
 use super::ModelCache;

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use obelysk_model::fetch::space::RESERVE_BYTES;
-use obelysk_protocol::wire::BlobRef;
 use obelysk_runtime::inference::products;
+use obelysk_wire::BlobRef;
 use tokio::sync::{RwLock, RwLockReadGuard};
 
 use super::files::{folder_bytes, model_folders};

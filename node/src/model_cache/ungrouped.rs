@@ -26,7 +26,7 @@ pub(crate) fn committed_file_bytes(
     }
     // A registration has an epoch only if its weights are hidden, and the codewords of hidden
     // weights are never stored.
-    let codewords = if registered.epoch.is_some() {
+    let codewords = if registered.has_hidden_weights() {
         Codewords::Recomputed
     } else {
         codewords
@@ -49,7 +49,7 @@ impl CachedModel {
         let registered = &self.folder.registered;
         let segment = segment as usize;
         let commit_result = match registered.suite() {
-            _ if registered.epoch.is_some() => {
+            _ if registered.has_hidden_weights() => {
                 hidden::commit_segment(encoder, &self.folder, &weights, segment)
             }
             Poseidon252::ID => rebuild_segment::<Poseidon252, _>(

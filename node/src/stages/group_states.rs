@@ -9,7 +9,7 @@ use std::sync::{Arc, PoisonError};
 
 use obelysk_model::infer::int16::stage::channel_major;
 use obelysk_net::service::stages::{Prefix, Upload, to_payload};
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use super::StageContext;
 use obelysk_net::identity::Id;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use obelysk_net::service::stages::{FromNode, MAX_PASS_BYTES, SERVICE, ToNode};
 use obelysk_net::service::{self, ServiceError};
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use quinn::RecvStream;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::spawn_blocking;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use obelysk_model::bounded_cache::BoundedCache;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 /// Maximum number of cached blobs.
 const MAX_BLOBS: u64 = 4096;

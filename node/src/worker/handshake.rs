@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use obelysk_net::leader::LeaderWatch;
 use obelysk_net::service::gpu;
-use obelysk_protocol::wire::{Message, NodeHello, Welcome};
+use obelysk_wire::{Message, NodeHello, Welcome};
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 
 use super::NodeState;

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use obelysk_protocol::wire::{Assign, BlobRef, MessageId, WorkKind};
+use obelysk_wire::{Assign, BlobRef, MessageId, WorkKind};
 use quinn::Connection;
 
 use super::cache::BlobCache;

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use obelysk_net::backoff::Backoff;
 use obelysk_net::leader::{self, LeaderWatch};
 use obelysk_net::service::gpu::GpuReport;
-use obelysk_protocol::wire::{Assign, BlobRef, Holding, MAX_TEXT_BYTES, WorkKind};
+use obelysk_wire::{Assign, BlobRef, Holding, MAX_TEXT_BYTES, WorkKind};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use crate::config::NodeSettings;
@@ -416,9 +416,7 @@ impl RunningItem {
         let elapsed = now.saturating_duration_since(self.started);
         match self.permille {
             0 => time_left >= elapsed,
-            permille => {
-                elapsed * (obelysk_protocol::wire::PERMILLE - permille) / permille <= time_left
-            }
+            permille => elapsed * (obelysk_wire::PERMILLE - permille) / permille <= time_left,
         }
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use obelysk_protocol::wire::{
+use obelysk_wire::{
     Assign, Done, Drain, Failed, GiveBack, Goodbye, Loading, Message, PERMILLE, Progress, Refused,
 };
 use quinn::{Connection, RecvStream, SendStream};

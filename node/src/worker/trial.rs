@@ -4,7 +4,7 @@
 //! A coordinator calibrates a process once. It asks for another trial after a wrong result from a
 //! GPU, so a GPU node that has worked tests its GPU first.
 
-use obelysk_protocol::wire::{Message, Trial, TrialDone, TrialFailed, WorkKind};
+use obelysk_wire::{Message, Trial, TrialDone, TrialFailed, WorkKind};
 
 use super::device::{DeviceEvent, Task};
 use super::{NodeState, Outcome, truncate_text};

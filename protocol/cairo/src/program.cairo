@@ -1,5 +1,5 @@
 //! Decodes a program: a segment's circuit, encoded for the contract as 16-bit words, coefficients
-//! and data (`docs/specification/chain-format.md`). Mirrors the decoder in `protocol/src/chain`.
+//! and data (`docs/specification/chain-format.md`). Mirrors the decoder in `protocol/chain`.
 //!
 //! The caller must check the program's hash, which guarantees that it is the registered circuit.
 //! Reads are still bounds-checked: no list may run past the end, no index may exceed its list, and

@@ -41,7 +41,7 @@ pub fn build_with_form(
     segment: usize,
     form: LayerForm,
 ) -> std::result::Result<Circuit, BuildError> {
-    let mut descriptor = Descriptor::Language(model.clone());
+    let mut descriptor = Descriptor::Int16(model.clone());
     if variant == CircuitVariant::OneWitness {
         descriptor
             .set_sections(&Sections::default().with_one_witness())

@@ -17,7 +17,7 @@ pub mod links;
 use crate::service::gpu::GpuReport;
 
 pub use checker::{Checker, Trial};
-pub use obelysk_protocol::wire::WorkKind;
+pub use obelysk_wire::WorkKind;
 
 /// The kinds of item of a layer group, in the order in which they run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Errors that end a connection or a node process. Each message includes a remedy.
 
 use crate::identity::IdentityError;
-use obelysk_protocol::wire::{MessageId, WIRE_VERSION, WireError};
+use obelysk_wire::{MessageId, WIRE_VERSION, WireError};
 
 /// The reason given when a certificate is expired or not yet valid according to the coordinator's
 /// clock.

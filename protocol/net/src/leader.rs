@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use obelysk_protocol::wire::{Coordinators, MAX_ADDRESSES};
+use obelysk_wire::{Coordinators, MAX_ADDRESSES};
 use quinn::{Connection, Endpoint};
 use tokio::task::JoinSet;
 

@@ -12,7 +12,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use obelysk_protocol::wire::{BlobRef, Message, ModelEntry, ModelsAfter};
+use obelysk_wire::{BlobRef, Message, ModelEntry, ModelsAfter};
 use quinn::Connection;
 
 use crate::error::TransportError;

@@ -12,7 +12,7 @@ use crate::service::{Dialer, ServiceError, jobs};
 use crate::transport::{
     CLOSE_DONE, ClientIdentity, connection_error, fetch, read_message, store, write_message,
 };
-use obelysk_protocol::wire::{
+use obelysk_wire::{
     BlobRef, ClientHello, Event, Goodbye, MAX_ADDRESSES, MAX_NAME_BYTES, Message, PhaseTime,
     SubmitOnce,
 };

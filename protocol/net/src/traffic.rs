@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use obelysk_protocol::wire::MessageId;
+use obelysk_wire::MessageId;
 use quinn::Connection;
 
 /// Byte totals over all connections of a process.

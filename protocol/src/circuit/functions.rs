@@ -111,7 +111,7 @@ fn smallest_input(descriptor: &Descriptor) -> PublicInput {
             sequences: Vec::new(),
             output: vec![0; e.width as usize],
         },
-        Descriptor::Decoder(_) | Descriptor::Language(_) => {
+        Descriptor::Int8(_) | Descriptor::Int16(_) => {
             let sequences = vec![Sequence::greedy(1, 1)];
             PublicInput {
                 ids: vec![0; 2],
@@ -207,7 +207,7 @@ impl FunctionLayout {
     /// Returns the function of each of a circuit's claims, or `None` if any is missing from the
     /// layout.
     #[must_use]
-    pub(crate) fn functions_of(&self, circuit: &Circuit) -> Option<Vec<&Function>> {
+    pub fn functions_of(&self, circuit: &Circuit) -> Option<Vec<&Function>> {
         claimed_functions(circuit)
             .map(|(values, vars)| self.find(values, vars))
             .collect()

@@ -109,7 +109,7 @@ pub(crate) fn build_with_storage(
     let input = text.input;
     match descriptor {
         Descriptor::Encoder(model) => encoder::build(model, exp, input, index),
-        Descriptor::Decoder(model) => decoder::build(model, exp, input, index),
-        Descriptor::Language(model) => int16::build_with_form(model, exp, text, index, form, masks),
+        Descriptor::Int8(model) => decoder::build(model, exp, input, index),
+        Descriptor::Int16(model) => int16::build_with_form(model, exp, text, index, form, masks),
     }
 }

@@ -67,7 +67,7 @@ pub fn check_proof<S: HashSuite>(
     cache: Option<&VerifierCache>,
 ) -> Result<Accepted, VerifyError> {
     // Nobody can check the bounds of hidden weights, so their circuits must not rely on them.
-    if model.epoch.is_some() && !model.descriptor.int16().is_some_and(|d| d.hidden_weights) {
+    if model.has_hidden_weights() && !model.descriptor.int16().is_some_and(|d| d.hidden_weights) {
         return Err(VerifyError::Hiding);
     }
     let accepted = parse_and_verify::<S>(model, bytes, cache, None)?;

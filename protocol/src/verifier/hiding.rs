@@ -85,7 +85,7 @@ impl PadsProof {
 /// cells that no constraint reads.
 #[must_use]
 pub fn add_mask_column(model: &Registered, mut circuit: Circuit) -> Circuit {
-    if model.epoch.is_some() {
+    if model.has_hidden_weights() {
         circuit.columns.push(Column {
             name: "mask".to_owned(),
             log_size: usize::from(model.descriptor.row_log()),

@@ -59,7 +59,7 @@ impl<'a> Link<'a> {
         let reject = |reason: &str| Err(VerifyError::Input(reason.to_owned()));
         for model in [old, new] {
             check_model(model)?;
-            if model.epoch.is_none() {
+            if !model.has_hidden_weights() {
                 return reject(
                     "only registrations with hidden weights can be linked: for other \
                      registrations, compare the model ids",

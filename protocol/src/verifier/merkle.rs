@@ -89,7 +89,7 @@ pub fn verify<S: HashSuite>(
 /// # Errors
 /// As for [`verify`]. After an error, the nodes passed to `visit` are unauthenticated and must be
 /// discarded.
-pub(crate) fn verify_and_visit<S: HashSuite>(
+pub fn verify_and_visit<S: HashSuite>(
     root: &Digest,
     depth: u32,
     leaves: &[(usize, Digest)],

@@ -233,7 +233,7 @@ pub(super) fn mask_eval<E: Element>(circuit: &Circuit, z: &[E]) -> Result<E, Ver
 
 /// The dimensions of an attention mask, as numbers of variables.
 #[derive(Clone, Copy)]
-pub(crate) struct MaskShape {
+pub struct MaskShape {
     /// Variables of the query index.
     pub token_log: usize,
     /// Variables of the head index.

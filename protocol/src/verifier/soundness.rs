@@ -84,7 +84,7 @@ pub(super) fn fork_budget(
         .into_iter()
         .max()
         .unwrap_or(0)
-        + usize::from(model.epoch.is_some());
+        + usize::from(model.has_hidden_weights());
     add_entry(
         "boundary point: variables/q".into(),
         log_q - (boundary_vars.max(1) as f64).log2(),
@@ -176,7 +176,7 @@ fn opening_budget_with(model: &Registered, segments: Segments, states: usize) ->
     };
     let challenges = if model.security.is_stretched {
         stretched_bits(&model.opening())
-    } else if model.epoch.is_some() {
+    } else if model.has_hidden_weights() {
         masked_all_bits(&model.opening(), registered_segments, oracles)
     } else {
         combined_bits(&model.opening(), oracles)

@@ -162,7 +162,7 @@ impl LazyStatement {
         check_text(&model.descriptor, text)?;
         check_token_count(&input, model.max_tokens())?;
         check_output(&model.descriptor, text)?;
-        if input.hidden_tokens() > 0 && model.epoch.is_none() {
+        if input.hidden_tokens() > 0 && !model.has_hidden_weights() {
             return Err(VerifyError::Input(
                 "the statement hides tokens, but this model's proofs send values in cleartext: \
                  hidden text needs a model registered with --hidden"
@@ -442,7 +442,7 @@ pub fn check_text(decoder: &Descriptor, text: Text<'_>) -> Result<(), VerifyErro
             return reject("an encoder takes one text, not sequences".to_owned());
         }
         Descriptor::Encoder(_) => input.ids.len(),
-        Descriptor::Decoder(_) | Descriptor::Language(_) => check_sequences(input)?,
+        Descriptor::Int8(_) | Descriptor::Int16(_) => check_sequences(input)?,
     };
     if input.sequences.len() > DeltaRule::MAX_SEQUENCES
         && decoder.int16().is_some_and(|model| model.is_hybrid())
@@ -555,8 +555,8 @@ fn check_output(descriptor: &Descriptor, text: Text<'_>) -> Result<(), VerifyErr
     let input = text.input;
     let width = match descriptor {
         Descriptor::Encoder(_) => descriptor.width() as usize,
-        Descriptor::Decoder(_) => 0,
-        Descriptor::Language(model) => return Ok(lists::check_text_choices(model, text)?),
+        Descriptor::Int8(_) => 0,
+        Descriptor::Int16(model) => return Ok(lists::check_text_choices(model, text)?),
     };
     if input.output.len() != width {
         return Err(VerifyError::Input(format!(

@@ -164,7 +164,7 @@ fn hidden_text_is_accepted_only_on_request() {
 fn a_registration_that_allows_sampling_verifies_proofs_of_its_earlier_form() {
     let old = INT16.model();
     let mut new = old.clone();
-    let Descriptor::Language(decoder) = &mut new.descriptor else {
+    let Descriptor::Int16(decoder) = &mut new.descriptor else {
         panic!("expected an int16 decoder")
     };
     decoder.head.fraction = Some(20);

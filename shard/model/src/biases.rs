@@ -115,7 +115,7 @@ pub(crate) fn matrix_of_digits(
 /// descriptor then reveals only which projections have a bias in some layer. Other models are left
 /// unchanged.
 pub fn hide(model: &mut IntegerModel) {
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         return;
     };
     if !descriptor.hidden_weights || descriptor.hidden_biases != 0 {

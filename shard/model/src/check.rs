@@ -167,8 +167,8 @@ impl<'a> Checker<'a> {
     pub fn new(descriptor: &'a Descriptor) -> Result<Self, CheckError> {
         match descriptor {
             Descriptor::Encoder(descriptor) => check_encoder(descriptor)?,
-            Descriptor::Decoder(descriptor) => decoder::check_descriptor(descriptor)?,
-            Descriptor::Language(descriptor) => int16::check_descriptor(descriptor)?,
+            Descriptor::Int8(descriptor) => decoder::check_descriptor(descriptor)?,
+            Descriptor::Int16(descriptor) => int16::check_descriptor(descriptor)?,
         }
         Ok(Self {
             descriptor,
@@ -195,10 +195,10 @@ impl<'a> Checker<'a> {
                 Some(spec) => check_layer(descriptor, spec, &weights.matrices, index - 1),
                 None => check_length("head matrices", weights.matrices.len(), 0),
             },
-            Descriptor::Decoder(descriptor) => {
+            Descriptor::Int8(descriptor) => {
                 decoder::check_segment(descriptor, index, weights, &mut self.residual_bounds)
             }
-            Descriptor::Language(descriptor) => int16::check_segment(descriptor, index, weights),
+            Descriptor::Int16(descriptor) => int16::check_segment(descriptor, index, weights),
         }
     }
 }

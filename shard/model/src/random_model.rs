@@ -121,10 +121,7 @@ impl RandomModel {
     #[must_use]
     pub fn new(shape: &Shape, seed: u64) -> Self {
         Self {
-            descriptor: Descriptor::Decoder(decoder::random_descriptor(
-                shape,
-                &mut Prng::new(seed),
-            )),
+            descriptor: Descriptor::Int8(decoder::random_descriptor(shape, &mut Prng::new(seed))),
             seed,
         }
     }
@@ -133,7 +130,7 @@ impl RandomModel {
     #[must_use]
     pub fn int16(shape: &Shape, seed: u64) -> Self {
         Self {
-            descriptor: Descriptor::Language(int16::build_descriptor(shape)),
+            descriptor: Descriptor::Int16(int16::build_descriptor(shape)),
             seed,
         }
     }
@@ -141,7 +138,7 @@ impl RandomModel {
     /// Raises an int16 decoder's context length to at least `positions`.
     #[must_use]
     pub fn with_context(mut self, positions: u32) -> Self {
-        if let Descriptor::Language(model) = &mut self.descriptor {
+        if let Descriptor::Int16(model) = &mut self.descriptor {
             model.positions = model.positions.max(positions);
         }
         self
@@ -150,7 +147,7 @@ impl RandomModel {
     /// Lets an int16 decoder sample. The logits of Llama's shapes then spread over a few nats.
     #[must_use]
     pub const fn with_sampling(mut self) -> Self {
-        if let Descriptor::Language(model) = &mut self.descriptor {
+        if let Descriptor::Int16(model) = &mut self.descriptor {
             model.head.fraction = Some(22);
         }
         self
@@ -165,7 +162,7 @@ impl RandomModel {
         if self.descriptor.int16().is_some() {
             (self.descriptor).set_sections(&Sections::default().with_one_witness())?;
         }
-        if let Descriptor::Language(model) = &mut self.descriptor {
+        if let Descriptor::Int16(model) = &mut self.descriptor {
             model.set_fine_attention(is_fine);
         }
         Ok(self)
@@ -237,7 +234,7 @@ impl RandomModel {
         let weight_count = inputs * outputs;
         let mut stream = self.random_stream(index, matrix_index);
         let mut matrix = match &self.descriptor {
-            Descriptor::Language(descriptor) => {
+            Descriptor::Int16(descriptor) => {
                 let [data, high] = random_int16_bytes(
                     &stream,
                     weight_count,

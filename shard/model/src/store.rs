@@ -236,8 +236,8 @@ pub fn set_rate(folder: &Path, blowup_log: u8) -> Result<(), StoreError> {
     let mut descriptor = read_descriptor(folder)?;
     match &mut descriptor {
         Descriptor::Encoder(d) => d.blowup_log = blowup_log,
-        Descriptor::Decoder(d) => d.blowup_log = blowup_log,
-        Descriptor::Language(d) => d.blowup_log = blowup_log,
+        Descriptor::Int8(d) => d.blowup_log = blowup_log,
+        Descriptor::Int16(d) => d.blowup_log = blowup_log,
     }
     write(&descriptor_path(folder), &encode(&descriptor))
 }
@@ -251,8 +251,8 @@ pub fn set_row_log(folder: &Path, row_log: u8) -> Result<(), StoreError> {
     let mut descriptor = read_descriptor(folder)?;
     match &mut descriptor {
         Descriptor::Encoder(d) => d.row_log = row_log,
-        Descriptor::Decoder(d) => d.row_log = row_log,
-        Descriptor::Language(d) => d.row_log = row_log,
+        Descriptor::Int8(d) => d.row_log = row_log,
+        Descriptor::Int16(d) => d.row_log = row_log,
     }
     write(&descriptor_path(folder), &encode(&descriptor))
 }

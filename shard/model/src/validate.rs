@@ -262,14 +262,14 @@ pub fn weight_count(config: &DecoderSpec) -> u64 {
 /// those of the real model.
 #[must_use]
 pub fn outline(preset: &Preset) -> Descriptor {
-    Descriptor::Decoder(outline::int8(preset))
+    Descriptor::Int8(outline::int8(preset))
 }
 
 /// Like [`outline()`], for any configuration. Returns `None` if the decoder has no int8 form.
 #[must_use]
 pub fn int8_outline(config: &DecoderSpec) -> Option<Descriptor> {
     config.quantisable().ok()?;
-    Some(Descriptor::Decoder(outline::int8_decoder(config)))
+    Some(Descriptor::Int8(outline::int8_decoder(config)))
 }
 
 /// Checks a stored integer model's digests and bounds, and estimates its resources.
@@ -401,7 +401,7 @@ fn check_preset_dimensions(
 ) -> Result<String, PresetMismatch> {
     let [width, heads, kv_heads, head_dim, ffn, vocab] = match descriptor {
         Descriptor::Encoder(_) => return Err(PresetMismatch::Encoder(preset.name.clone())),
-        Descriptor::Decoder(decoder) => [
+        Descriptor::Int8(decoder) => [
             decoder.width,
             decoder.heads,
             decoder.kv_heads,
@@ -409,7 +409,7 @@ fn check_preset_dimensions(
             decoder.ffn,
             decoder.vocab,
         ],
-        Descriptor::Language(decoder) => [
+        Descriptor::Int16(decoder) => [
             decoder.width,
             decoder.heads,
             decoder.kv_heads,

@@ -378,8 +378,8 @@ pub fn int16_segment_shapes(descriptor: &Int16Model, index: usize) -> Vec<(Strin
 #[must_use]
 pub fn segment_shapes(descriptor: &Descriptor, index: usize) -> Vec<(String, usize, usize)> {
     match descriptor {
-        Descriptor::Decoder(descriptor) => decoder_segment_shapes(descriptor, index),
-        Descriptor::Language(descriptor) => int16_segment_shapes(descriptor, index),
+        Descriptor::Int8(descriptor) => decoder_segment_shapes(descriptor, index),
+        Descriptor::Int16(descriptor) => int16_segment_shapes(descriptor, index),
         Descriptor::Encoder(descriptor) if index == 0 => {
             vec![(
                 "embed".to_owned(),

@@ -155,7 +155,7 @@ fn only_sequences_with_a_value_out_of_range_are_marked() {
         embedding.data[index] = 0;
         embedding.high[index] = 0;
     }
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         unreachable!()
     };
     toy::clip_activation(&mut descriptor.layers[0], 1200);

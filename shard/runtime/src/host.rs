@@ -2,7 +2,7 @@
 
 pub use obelysk_net::usage::format_bytes;
 
-use obelysk_protocol::wire::Event;
+use obelysk_wire::Event;
 use serde_json::Value;
 use std::pin::Pin;
 

@@ -179,7 +179,7 @@ impl<'a, B: Backend> Masking<'a, B> {
     /// so the opened symbols would reveal the pads.
     pub(crate) fn check_model(&self) -> Result<(), VerifyError> {
         check_model(self.registered)?;
-        if self.registered.epoch.is_some() {
+        if self.registered.has_hidden_weights() {
             return Ok(());
         }
         let reason = "the model is registered without an epoch, so its weights are not hidden: \

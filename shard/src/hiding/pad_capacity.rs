@@ -35,7 +35,7 @@ pub fn row_log_for_pads(descriptor: &Descriptor) -> Option<u8> {
     let model = descriptor.int16()?;
     (model.row_log..=model.row_log.saturating_add(3)).find(|&row_log| {
         let registered = Registered {
-            descriptor: Descriptor::Language(Int16Model {
+            descriptor: Descriptor::Int16(Int16Model {
                 row_log,
                 ..model.clone()
             }),

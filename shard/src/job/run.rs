@@ -161,10 +161,10 @@ impl<'a> SegmentRun<'a> {
         let descriptor = self.model.descriptor();
         let input = self.input;
         let rows_fit = || match descriptor {
-            Descriptor::Decoder(decoder) => {
+            Descriptor::Int8(decoder) => {
                 check_rows(decoder, &input.rows(), padded_length(input.tokens())).is_ok()
             }
-            Descriptor::Encoder(_) | Descriptor::Language(_) => true,
+            Descriptor::Encoder(_) | Descriptor::Int16(_) => true,
         };
         check_text(descriptor, self.text_of(input)).is_ok()
             && input.hidden_tokens() == 0
@@ -220,7 +220,7 @@ impl<'a> SegmentRun<'a> {
                     x,
                 },
             }),
-            Descriptor::Decoder(decoder) => match layer.map(|l| decoder.layers.get(l)) {
+            Descriptor::Int8(decoder) => match layer.map(|l| decoder.layers.get(l)) {
                 None => compute(WitnessInput::Int8Embedding {
                     decoder,
                     circuit,
@@ -241,7 +241,7 @@ impl<'a> SegmentRun<'a> {
                     x,
                 })),
             },
-            Descriptor::Language(model) => {
+            Descriptor::Int16(model) => {
                 let pass = self.segments().pass(self.segment);
                 let layer = pass.as_ref().map_or(0, |pass| pass.layer);
                 let text = self.text_of(input);
@@ -357,7 +357,7 @@ impl<'a> SegmentRun<'a> {
         };
         Ok(CpuTrace {
             output_state: Some(output_state),
-            segment: SegmentTrace::LanguageLayer(Box::new(trace)),
+            segment: SegmentTrace::Int16Layer(Box::new(trace)),
             features,
         })
     }

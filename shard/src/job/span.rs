@@ -311,7 +311,7 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
     fn gather_oracle(&self, backend: &B, segments: Range<usize>) -> Option<RegisteredOracle<B>> {
         let registered = &self.registered;
         let descriptor = &registered.descriptor;
-        if has_own_tree(registered, segments.start) || registered.epoch.is_some() {
+        if has_own_tree(registered, segments.start) || registered.has_hidden_weights() {
             return None;
         }
         let root = self.registered.weight_root(segments.start)?;

@@ -194,25 +194,25 @@ pub(super) fn witness_columns(
             };
             Ok(encoder::columns(d, circuit, witness_trace)?)
         }
-        Descriptor::Decoder(d) => {
+        Descriptor::Int8(d) => {
             let witness_trace = int8_decoder::witness_trace(d, segment, input_state, trace)
                 .ok_or_else(|| wrong_kind("an encoder"))?;
             Ok(int8_decoder::witness::columns(d, circuit, witness_trace)?)
         }
-        Descriptor::Language(d) => {
+        Descriptor::Int16(d) => {
             let normalised = if segment > d.layers.len() {
                 int16::normalised_stream(d, segment - 1, input_state, padded_rows(text.input))
             } else {
                 Vec::new()
             };
             let witness_trace = match trace {
-                SegmentTrace::LanguageEmbed(t) => witness::int16::Trace::Embed(t),
-                SegmentTrace::LanguageLayer(t) => witness::int16::Trace::Layer {
+                SegmentTrace::Int16Embed(t) => witness::int16::Trace::Embed(t),
+                SegmentTrace::Int16Layer(t) => witness::int16::Trace::Layer {
                     spec: &d.layers[segment - 1],
                     input: input_state,
                     trace: t,
                 },
-                SegmentTrace::LanguageHead(t) => witness::int16::Trace::Head {
+                SegmentTrace::Int16Head(t) => witness::int16::Trace::Head {
                     input: input_state,
                     norm: &normalised,
                     trace: t,

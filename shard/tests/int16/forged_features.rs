@@ -37,7 +37,7 @@ fn routing(run: &mut LayerRun) -> &mut ExpertsTrace {
 }
 
 pub fn change_features(model: &mut IntegerModel, change: impl FnOnce(&mut LayerFeatures)) {
-    let Descriptor::Language(model) = &mut model.descriptor else {
+    let Descriptor::Int16(model) = &mut model.descriptor else {
         unreachable!()
     };
     let mut features = model.layers[0].features.clone();

@@ -18,7 +18,7 @@ static LAYER: LazyLock<FeatureLayer> = LazyLock::new(|| lean_layer(LayerFeatures
 
 fn lean_layer(features: LayerFeatures, shift: u8) -> FeatureLayer {
     let mut layer = FeatureLayer::new(&toys()[0], features, TOKENS);
-    let Descriptor::Language(model) = &mut layer.model.descriptor else {
+    let Descriptor::Int16(model) = &mut layer.model.descriptor else {
         unreachable!("the toy is an int16 decoder");
     };
     model.layers[0].score_shift = shift;

@@ -77,7 +77,7 @@ static CASE: LazyLock<Case> = LazyLock::new(|| {
         hidden_weights: true,
         ..Int16Toy::default()
     });
-    if let Descriptor::Language(descriptor) = &mut model.descriptor {
+    if let Descriptor::Int16(descriptor) = &mut model.descriptor {
         descriptor.row_log = ROW_LOG;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -695,7 +695,7 @@ fn models_with_an_epoch_need_the_hiding_prover() {
     assert!(matches!(result, Err(RegisterError::Epoch(_))));
     // If the weights are not declared hidden, an equation may have two witnesses.
     let mut public_weights = CASE.registered.clone();
-    if let Descriptor::Language(descriptor) = &mut public_weights.descriptor {
+    if let Descriptor::Int16(descriptor) = &mut public_weights.descriptor {
         descriptor.hidden_weights = false;
     }
     assert_eq!(
@@ -718,7 +718,7 @@ fn rows_too_short_for_pads_are_rejected() {
     for row_log in [6, 10] {
         let mut model = CASE.model.clone();
         let dir = tempfile::tempdir().unwrap();
-        if let Descriptor::Language(descriptor) = &mut model.descriptor {
+        if let Descriptor::Int16(descriptor) = &mut model.descriptor {
             descriptor.row_log = row_log;
         }
         let result = register_hidden::<Blake2s, _>(

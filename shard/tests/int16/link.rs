@@ -32,7 +32,7 @@ impl Case {
             hidden_weights: true,
             ..Int16Toy::default()
         });
-        if let Descriptor::Language(descriptor) = &mut model.descriptor {
+        if let Descriptor::Int16(descriptor) = &mut model.descriptor {
             descriptor.row_log = 12;
         }
         change(&mut model);
@@ -135,7 +135,7 @@ fn only_equal_weights_can_be_linked() {
     }
     // A different model, or a model whose weights are public, cannot be linked.
     let other = Case::new(4, |model| {
-        if let Descriptor::Language(descriptor) = &mut model.descriptor {
+        if let Descriptor::Int16(descriptor) = &mut model.descriptor {
             descriptor.name.push('!');
         }
     });

@@ -49,7 +49,7 @@ fn tokens_sampled_from_capped_logits_verify() {
 fn tokens_sampled_without_the_cap_are_rejected() {
     let model = capped_model();
     let mut uncapped = model.clone();
-    if let Descriptor::Language(model) = &mut uncapped.descriptor {
+    if let Descriptor::Int16(model) = &mut uncapped.descriptor {
         model.layers[0].features = LayerFeatures::default();
     }
     let input = input(&uncapped, &[(3, 30)], 1);

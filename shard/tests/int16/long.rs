@@ -40,7 +40,7 @@ pub fn toy(layers: usize) -> Int16Toy {
 
 /// Gives every norm another epsilon, so that confusing two of them shows.
 fn with_distinct_norms(mut model: IntegerModel) -> IntegerModel {
-    if let Descriptor::Language(model) = &mut model.descriptor {
+    if let Descriptor::Int16(model) = &mut model.descriptor {
         for (layer, i) in model.layers.iter_mut().zip(1..) {
             layer.attn_norm.eps = i << 32;
         }

@@ -39,7 +39,7 @@ pub fn edit_descriptor(
     mut model: IntegerModel,
     change: impl FnOnce(&mut Int16Model),
 ) -> IntegerModel {
-    if let Descriptor::Language(d) = &mut model.descriptor {
+    if let Descriptor::Int16(d) = &mut model.descriptor {
         change(d);
     }
     model

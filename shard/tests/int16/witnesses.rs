@@ -21,7 +21,7 @@ use obelysk_shard::witness::{WitnessError, count};
 /// Returns a toy whose scores lose so few bits that many keys are beyond the exponential table.
 fn with_far_keys(toy: &Int16Toy, shift: u8) -> IntegerModel {
     let mut model = toy::int16(toy);
-    if let Descriptor::Language(model) = &mut model.descriptor {
+    if let Descriptor::Int16(model) = &mut model.descriptor {
         model.layers.last_mut().unwrap().score_shift = shift;
     }
     model

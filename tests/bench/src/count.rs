@@ -57,11 +57,11 @@ type EmulatedModel = LoadedModel<NodeSuite, CudaBackend<Host>>;
 struct Row {
     tokens: usize,
     /// Highest peak memory use of any GPU.
-    card_bytes: usize,
+    gpu_bytes: usize,
     /// Counts per segment, summed over all GPUs.
     segments: Vec<SegmentCounts>,
     /// Counts per GPU.
-    cards: Vec<GpuCounts>,
+    gpus: Vec<GpuCounts>,
     /// Driver calls per segment, including the frees, summed over all GPUs.
     driver_calls: Vec<usize>,
 }
@@ -193,12 +193,12 @@ fn count_operations<P>(
         calls,
         ..
     } = outcome??;
-    let gpu_bytes = gpus.iter().map(|gpu| gpu.card_bytes).max().unwrap_or(0);
+    let gpu_bytes = gpus.iter().map(|gpu| gpu.gpu_bytes).max().unwrap_or(0);
     let row = Row {
         tokens: input.tokens(),
-        card_bytes: gpu_bytes,
+        gpu_bytes: gpu_bytes,
         segments,
-        cards: gpus,
+        gpus: gpus,
         driver_calls: calls.iter().map(DriverCalls::total).collect(),
     };
     print_row(out, &row);
@@ -206,8 +206,8 @@ fn count_operations<P>(
 }
 
 fn print_row(out: &Out, row: &Row) {
-    let gpu_suffix = if row.cards.len() > 1 {
-        format!(", total over {} GPUs", row.cards.len())
+    let gpu_suffix = if row.gpus.len() > 1 {
+        format!(", total over {} GPUs", row.gpus.len())
     } else {
         String::new()
     };
@@ -235,10 +235,10 @@ fn print_row(out: &Out, row: &Row) {
     }
     out.field(
         "GPU memory",
-        format_args!("{} at peak", format_size(row.card_bytes as u64)),
+        format_args!("{} at peak", format_size(row.gpu_bytes as u64)),
     );
-    if row.cards.len() > 1 {
-        print_gpus(out, &row.cards);
+    if row.gpus.len() > 1 {
+        print_gpus(out, &row.gpus);
     }
 }
 
@@ -251,7 +251,7 @@ fn print_gpus(out: &Out, gpus: &[GpuCounts]) {
         // Segment 0 is the embedding, so segment 1 is the first layer.
         let layer = &gpu.segments[1];
         let bytes = [
-            gpu.card_bytes,
+            gpu.gpu_bytes,
             layer.committed_bytes,
             layer.allocated_bytes,
             layer.sent_bytes,

@@ -6,7 +6,7 @@ use anyhow::{Result, anyhow};
 use clap::Args;
 use obelysk_coordinator::core::{Effect, Input, JobId, NodeId, Policy, State};
 use obelysk_net::engine::Verdict;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 

@@ -103,7 +103,7 @@ fn gpu_operations_are_counted_without_a_gpu() {
     let rows = result["models"][0]["rows"].as_array().expect("a list");
     assert!(
         rows.iter()
-            .map(|row| row["cards"].as_array().expect("a list").len())
+            .map(|row| row["gpus"].as_array().expect("a list").len())
             .eq([1, 3]),
         "{result}"
     );

@@ -1,6 +1,6 @@
 //! Fuzzes frames and messages, which any peer can send on any stream.
 
-use obelysk_protocol::wire::{FrameHeader, HEADER_BYTES, Message, MessageId};
+use obelysk_wire::{FrameHeader, HEADER_BYTES, Message, MessageId};
 
 /// Asserts that an accepted message is unchanged by encoding and decoding it again.
 fn assert_round_trip(message: &Message) {

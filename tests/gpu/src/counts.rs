@@ -40,7 +40,7 @@ pub struct SegmentCounts {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct GpuCounts {
     /// Peak memory use of this GPU, in bytes.
-    pub card_bytes: usize,
+    pub gpu_bytes: usize,
     /// This GPU's counts for each segment.
     pub segments: Vec<Counts>,
 }
@@ -182,7 +182,7 @@ fn count<P>(
         .zip(backend.devices());
     let gpus: Vec<_> = per_device
         .map(|(segments, device)| GpuCounts {
-            card_bytes: device.peak_bytes(),
+            gpu_bytes: device.peak_bytes(),
             segments,
         })
         .collect();

@@ -2,7 +2,7 @@
 //! is allocated, and truncated or oversized input yields `None`.
 
 use obelysk_protocol::verifier::bytes;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 /// Appends encoded values to a buffer.
 #[derive(Default)]

@@ -7,7 +7,7 @@ use std::fmt;
 use obelysk_coordinator_consensus::MAX_ENTRY_BYTES;
 use obelysk_net::engine::WorkKind;
 use obelysk_net::identity::{Id, NodeKeyId};
-use obelysk_protocol::wire::{BlobRef, MAX_INPUTS, MAX_PHASES, MAX_PRIORITY, MAX_TEXT_BYTES};
+use obelysk_wire::{BlobRef, MAX_INPUTS, MAX_PHASES, MAX_PRIORITY, MAX_TEXT_BYTES};
 use zeroize::Zeroizing;
 
 use super::Document;

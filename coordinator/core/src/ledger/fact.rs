@@ -2,7 +2,7 @@
 //! maps between them), and the proposer's timestamp is added.
 
 use obelysk_net::engine::WorkKind;
-use obelysk_protocol::wire::MAX_TEXT_BYTES;
+use obelysk_wire::MAX_TEXT_BYTES;
 
 use super::{AcceptedResult, Entry, MAX_USAGE_NODES, ProofUsage, Roster};
 use crate::fact::Fact;

@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use obelysk_coordinator_consensus::Machine;
 use obelysk_net::identity::NodeKeyId;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use zeroize::Zeroizing;
 
 use crate::fact::CostEstimates;

@@ -3,7 +3,7 @@
 
 use obelysk_net::engine::WorkKind;
 use obelysk_net::identity::Id;
-use obelysk_protocol::wire::MAX_TEXT_BYTES;
+use obelysk_wire::MAX_TEXT_BYTES;
 
 use super::*;
 use crate::types::{Needs, NodeId};

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use obelysk_net::engine::links::{LinkStates, is_state_missing, state_missing};
 use obelysk_net::engine::{Verdict, WorkKind};
-use obelysk_protocol::wire::BlobRef;
 use obelysk_test_support::SplitMix64;
+use obelysk_wire::BlobRef;
 
 use super::MAX_JOBS_AT_HOLDER;
 use crate::messages::{Effect, Input};

@@ -10,7 +10,7 @@ use obelysk_coordinator_raft::wire::encode_message;
 use obelysk_net::identity::{NodeKey, unix_now};
 use obelysk_net::transport::quinn::{Connection, Endpoint};
 use obelysk_net::transport::{ClientIdentity, connect_peer};
-use obelysk_protocol::wire::{
+use obelysk_wire::{
     BlobRef, FrameHeader, Message as Frame, MessageId, PeerBulk, PeerHello, PeerMessage,
 };
 use raft::eraftpb::{Entry, EntryType, Message, MessageType, Snapshot};

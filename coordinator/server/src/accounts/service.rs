@@ -7,7 +7,7 @@ use obelysk_net::identity::NodeKeyId;
 use obelysk_net::service::accounts::{DailyUsage, Limits, MAX_JOBS, MAX_WEIGHT, Request, Response};
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
-use obelysk_protocol::wire::MAX_PRIORITY;
+use obelysk_wire::MAX_PRIORITY;
 
 use super::{Accounts, Owner};
 use crate::limits::REQUEST_TIMEOUT;

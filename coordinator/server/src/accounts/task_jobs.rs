@@ -8,7 +8,7 @@ use obelysk_net::service::accounts::Usage;
 use obelysk_net::service::jobs::{JobKind, JobState, JobStatus};
 use obelysk_net::service::task_jobs::Spent;
 use obelysk_net::service::tasks::Blob;
-use obelysk_protocol::wire::MAX_TEXT_BYTES;
+use obelysk_wire::MAX_TEXT_BYTES;
 use serde::{Deserialize, Serialize};
 
 use super::admission::JobRefusal;

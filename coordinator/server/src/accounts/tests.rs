@@ -10,7 +10,7 @@ use obelysk_coordinator_identity::Admissions;
 use obelysk_net::engine::WorkKind;
 use obelysk_net::identity::{Id, unix_now};
 use obelysk_net::service::accounts::{DailyUsage, Limits, Usage};
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use super::admission::JobRefusal;
 use super::state::JobRecord;

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use obelysk_coordinator_identity::Admissions;
 use obelysk_net::identity::NodeKeyId;
-use obelysk_protocol::wire::NodeHello;
+use obelysk_wire::NodeHello;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 

@@ -8,7 +8,7 @@ use obelysk_net::error::TransportError;
 use obelysk_net::identity::NodeKeyId;
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use obelysk_net::transport::{read_message, write_message};
-use obelysk_protocol::wire::{MAX_TEXT_BYTES, Message, NodeHello, Trial as TrialMessage};
+use obelysk_wire::{MAX_TEXT_BYTES, Message, NodeHello, Trial as TrialMessage};
 
 use super::results::{self, Calibration};
 use super::retests::{self, Retest};

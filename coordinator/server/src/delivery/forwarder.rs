@@ -11,7 +11,7 @@ use obelysk_coordinator_identity::{Document, LedgerStorage, Storage as _};
 use obelysk_net::backoff::Backoff;
 use obelysk_net::identity::unix_now;
 use obelysk_net::watch::WatchExt as _;
-use obelysk_protocol::wire::{BlobRef, MAX_TEXT_BYTES};
+use obelysk_wire::{BlobRef, MAX_TEXT_BYTES};
 use tokio::sync::{mpsc, watch};
 
 use super::checkpoints::Checkpoints;

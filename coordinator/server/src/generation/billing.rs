@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use obelysk_net::service::accounts::Usage;
 use obelysk_net::service::generate::{Prompt, RECONNECT_TIMEOUT, Request, Update};
 use obelysk_net::service::stages::PassTime;
-use obelysk_protocol::wire::MAX_CORES;
+use obelysk_wire::MAX_CORES;
 
 use super::fairness::Amounts;
 use super::requests::progress;

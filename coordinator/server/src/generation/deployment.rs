@@ -23,7 +23,7 @@ use obelysk_net::service::accounts::Usage;
 use obelysk_net::service::generate::{Prompt, Update};
 use obelysk_net::service::stages::{FromNode, ToNode};
 use obelysk_protocol::circuit::lists::TokenMask;
-use obelysk_protocol::wire::MAX_TEXT_BYTES;
+use obelysk_wire::MAX_TEXT_BYTES;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::billing::bill_pass;

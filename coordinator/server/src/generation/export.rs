@@ -21,7 +21,7 @@ use obelysk_net::identity::Id;
 use obelysk_net::service::generate::Prompt;
 use obelysk_net::service::stages::Prefix;
 use obelysk_protocol::circuit::TokenBlocks;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use tokio::sync::mpsc;
 
 use super::ids::ModelId;

@@ -18,7 +18,7 @@ use obelysk_net::service::generate::Prompt;
 use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::lists::{self, TokenMask};
-use obelysk_protocol::wire::NodeState;
+use obelysk_wire::NodeState;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use self::comparison::{RerunOutput, RerunPass, Witnesses, find_liar};

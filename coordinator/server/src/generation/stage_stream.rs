@@ -11,7 +11,7 @@ use obelysk_net::service::score::{MAX_LISTS_BYTES, ScoredTokens};
 use obelysk_net::service::stages::{FromNode, MAX_PASS_BYTES, MAX_PASS_ROWS, ToNode};
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
-use obelysk_protocol::wire::MAX_MODELS;
+use obelysk_wire::MAX_MODELS;
 use tokio::sync::mpsc;
 
 use super::events::Event;
@@ -165,7 +165,7 @@ pub(super) fn shape_of(shared: &Shared, model: &Id<32>) -> Option<ModelShape> {
     let registered = shared
         .checker
         .registration(&model.0)
-        .filter(|registered| allows_hidden || registered.epoch.is_none())?;
+        .filter(|registered| allows_hidden || !registered.has_hidden_weights())?;
     Some(ModelShape::from_registration(&registered))
 }
 

@@ -11,7 +11,7 @@ use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use obelysk_protocol::circuit::padded::{announced_class, unpadded};
 use obelysk_protocol::circuit::short_block::ShortBlock;
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use tokio::sync::{mpsc, oneshot};
 
 use super::events::Event;
@@ -61,7 +61,8 @@ pub(crate) async fn forward_results(
     let registered = shared.checker.registration(&model);
     let has_groups = registered.as_deref().and_then(layer_groups).is_some();
     // With hidden weights, a forward result also has a salt from the job's permit.
-    let has_states = has_groups && registered.is_some_and(|registered| registered.epoch.is_none());
+    let has_states =
+        has_groups && registered.is_some_and(|registered| !registered.has_hidden_weights());
     // No stage has computed the filler of a padded statement.
     let mut exported = if has_states && announced_class(&input).is_none() {
         export(shared, job, owner, model, &input).await

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 
 use obelysk_coordinator_core::JobId;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of a log file; one rotated file is kept beside it. A job of 100 segments on healthy

@@ -8,7 +8,7 @@ use obelysk_net::engine::WorkKind;
 use obelysk_net::metrics::{advance_to, work_seconds};
 use obelysk_net::traffic::{Bytes, frames};
 use obelysk_net::usage;
-use obelysk_protocol::wire::{ItemPhase, JobState, NodeState};
+use obelysk_wire::{ItemPhase, JobState, NodeState};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -30,7 +30,7 @@ type Seconds = Counter<f64, AtomicU64>;
 const POOL: &str = "cpu";
 
 /// The outcomes counted for each kind of work, in the order of
-/// [`Status::events`](obelysk_protocol::wire::Status), without quarantines.
+/// [`Status::events`](obelysk_wire::Status), without quarantines.
 pub(crate) const WORK_OUTCOMES: [&str; 6] = [
     "accepted", "redone", "rejected", "disputed", "failed", "lost",
 ];

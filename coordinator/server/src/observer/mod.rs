@@ -24,7 +24,7 @@ use obelysk_net::identity::NodeKeyId;
 use obelysk_net::service::supply::FailureCause;
 use obelysk_net::trace::trace_id;
 use obelysk_net::traffic::Traffic;
-use obelysk_protocol::wire::{BlobRef, MAX_TEXT_BYTES};
+use obelysk_wire::{BlobRef, MAX_TEXT_BYTES};
 use tracing::Span;
 
 use crate::accounts::Accounts;

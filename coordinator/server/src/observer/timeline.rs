@@ -160,7 +160,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use obelysk_coordinator_core::{Policy, State};
-    use obelysk_protocol::wire::BlobRef;
+    use obelysk_wire::BlobRef;
 
     use super::*;
 

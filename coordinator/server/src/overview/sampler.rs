@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use obelysk_coordinator_core::JobId;
-use obelysk_protocol::wire::{BlobRef, NodeState};
+use obelysk_wire::{BlobRef, NodeState};
 
 use super::{collect, series};
 use crate::admin_queries::{connected_cores, phase, scheduler_snapshot, state_of};

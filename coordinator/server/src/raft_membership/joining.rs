@@ -23,7 +23,7 @@ use obelysk_coordinator_raft::member::{ChangeError, Member};
 use obelysk_net::CoordinatorAddress;
 use obelysk_net::identity::unix_now;
 use obelysk_net::watch::WatchExt as _;
-use obelysk_protocol::wire::{MAX_TEXT_BYTES, Message, PeerAdd, PeerAdded, Refused};
+use obelysk_wire::{MAX_TEXT_BYTES, Message, PeerAdd, PeerAdded, Refused};
 
 use super::{change_response, margin, peer_entry};
 use crate::models::referenced_blobs;

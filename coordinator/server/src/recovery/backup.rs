@@ -11,7 +11,7 @@ use std::time::Duration;
 use obelysk_coordinator_blobs::{BlobError, Blobs};
 use obelysk_net::identity::{FolderLock, write_private};
 use obelysk_net::service::Dialer;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use super::snapshot::{self, Snapshot};
 use super::{RecoveryError, Summary, transfer};

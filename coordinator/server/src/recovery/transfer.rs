@@ -13,7 +13,7 @@ use obelysk_net::error::TransportError;
 use obelysk_net::identity::{Id, IdentityError, NodeKey, NodeKeyId, read_private, write_private};
 use obelysk_net::service::{self, LeaderStream, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
-use obelysk_protocol::wire::{BlobRef, CHUNK_BYTES};
+use obelysk_wire::{BlobRef, CHUNK_BYTES};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

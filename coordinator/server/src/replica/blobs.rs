@@ -27,9 +27,7 @@ use obelysk_net::transport::{
     store, write_message,
 };
 use obelysk_net::watch::WatchExt as _;
-use obelysk_protocol::wire::{
-    BlobRef, BlobStored, Kept, KeptGet, MAX_CONTROL_BYTES, Message, Refused,
-};
+use obelysk_wire::{BlobRef, BlobStored, Kept, KeptGet, MAX_CONTROL_BYTES, Message, Refused};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use super::released::{self, ReleasedBlobs};

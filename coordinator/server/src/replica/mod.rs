@@ -27,7 +27,7 @@ use obelysk_net::identity::{Credential, Id, IdentityError, NodeKey, unix_now};
 use obelysk_net::transport::PartialBlobs;
 use obelysk_net::transport::rustls::pki_types::CertificateDer;
 use obelysk_net::watch::WatchExt as _;
-use obelysk_protocol::wire::PeerAdded;
+use obelysk_wire::PeerAdded;
 
 pub use crate::config::ReplicaAddresses;
 use crate::evidence::Evidence;

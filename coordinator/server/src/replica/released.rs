@@ -16,7 +16,7 @@ use obelysk_coordinator_raft::RaftConsensus;
 use obelysk_net::error::TransportError;
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use serde::de::IgnoredAny;
 use tokio::io::{AsyncRead, AsyncWrite};
 

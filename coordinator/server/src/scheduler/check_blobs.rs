@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use obelysk_coordinator_core::JobId;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use crate::store::{BlobUnavailable, Store, StoreError};
 

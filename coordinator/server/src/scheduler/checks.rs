@@ -9,7 +9,7 @@ use obelysk_net::engine::{
     Checker, GroupChecker, GroupWork, Piece, Verdict, WorkKind, WorkRequest,
 };
 use obelysk_net::identity::{Id, unix_now};
-use obelysk_protocol::wire::{Assign, BlobRef, Message};
+use obelysk_wire::{Assign, BlobRef, Message};
 
 use super::Scheduler;
 use super::check_blobs::{CheckFailure, load_blob, load_blobs, slices, store_durably, total_bytes};

@@ -10,7 +10,7 @@ use obelysk_coordinator_consensus::{Proposal, ProposeError};
 use obelysk_coordinator_core::ledger::{Entry, JobOutcome};
 use obelysk_coordinator_core::{Effect, Fact, Input, JobId, NodeId, Outbox};
 use obelysk_net::identity::unix_now;
-use obelysk_protocol::wire::{Cancel, Message, ResultAck, Resume};
+use obelysk_wire::{Cancel, Message, ResultAck, Resume};
 
 use super::Scheduler;
 use super::checks::{Assignment, CheckRequest};

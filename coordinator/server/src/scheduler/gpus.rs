@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use obelysk_coordinator_core::{Effect, Fact, JobEvent, NodeId};
 use obelysk_net::identity::NodeKeyId;
-use obelysk_protocol::wire::{MAX_TEXT_BYTES, Message, Refused};
+use obelysk_wire::{MAX_TEXT_BYTES, Message, Refused};
 
 use super::Scheduler;
 use super::membership::{NodeRecord, display_name};

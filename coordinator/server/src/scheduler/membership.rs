@@ -7,7 +7,7 @@ use std::time::Instant;
 use obelysk_coordinator_core::{Input, NodeId};
 use obelysk_net::identity::NodeKeyId;
 use obelysk_net::service::gpu::GpuReport;
-use obelysk_protocol::wire::{Drain, MAX_TEXT_BYTES, Message, NodeState, Refused};
+use obelysk_wire::{Drain, MAX_TEXT_BYTES, Message, NodeState, Refused};
 
 use super::Scheduler;
 use crate::calibration::retests::Retest;

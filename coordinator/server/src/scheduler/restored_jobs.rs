@@ -1,7 +1,7 @@
 //! Tells the scheduler what the ledger does not record about the jobs that this leader took over.
 
 use obelysk_coordinator_core::JobId;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 use super::Scheduler;
 use crate::commands::Command;
@@ -17,7 +17,7 @@ impl Scheduler {
             } else if self.groups_of(&model).is_some() {
                 self.examine_restored_jobs(model);
             } else if let Some(registered) = self.checker.registration(&model) {
-                self.restart_stored_jobs(model, registered.epoch.is_some());
+                self.restart_stored_jobs(model, registered.has_hidden_weights());
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use obelysk_coordinator_core::NodeId;
 use obelysk_net::identity::NodeKeyId;
-use obelysk_protocol::wire::NodeState;
+use obelysk_wire::NodeState;
 
 use super::Scheduler;
 use super::membership::display_name;

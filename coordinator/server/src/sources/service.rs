@@ -12,7 +12,7 @@ use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::Fingerprint;
 use obelysk_net::transport::quinn::{Connection, RecvStream, SendStream};
 use obelysk_net::watch::WatchExt as _;
-use obelysk_protocol::wire::{BlobRef, MAX_ADDRESS_BYTES};
+use obelysk_wire::{BlobRef, MAX_ADDRESS_BYTES};
 
 use super::table::{Offered, Source, SourceTable};
 use crate::caller::NodeCaller;

@@ -10,7 +10,7 @@ use obelysk_net::engine::WorkKind;
 use obelysk_net::identity::{Id, unix_now};
 use obelysk_net::service::placement::Share;
 use obelysk_net::watch::WatchExt as _;
-use obelysk_protocol::wire::MAX_TEXT_BYTES;
+use obelysk_wire::MAX_TEXT_BYTES;
 use tokio::sync::mpsc;
 
 use super::assessment::{Assessment, Model};

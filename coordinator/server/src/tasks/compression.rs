@@ -13,7 +13,7 @@ use obelysk_net::service::task_jobs::{
     Accepted, Compression, CompressionPlan, Outcome, OutputCheck,
 };
 use obelysk_net::service::tasks::Blob;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use tokio::sync::SemaphorePermit;
 
 use super::error::RequestError;

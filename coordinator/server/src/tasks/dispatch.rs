@@ -9,7 +9,7 @@ use obelysk_coordinator_core::JobId;
 use obelysk_net::service::jobs::JobKind;
 use obelysk_net::service::tasks::{Blob, Worker};
 use obelysk_net::watch::WatchExt as _;
-use obelysk_protocol::wire::{MAX_TEXT_BYTES, NodeState};
+use obelysk_wire::{MAX_TEXT_BYTES, NodeState};
 use tokio::task::JoinSet;
 
 use super::error::RequestError;

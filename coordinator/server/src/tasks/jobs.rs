@@ -2,7 +2,7 @@
 
 use obelysk_coordinator_core::JobId;
 use obelysk_net::service::jobs::{JobState, JobStatus};
-use obelysk_protocol::wire::MAX_TEXT_BYTES;
+use obelysk_wire::MAX_TEXT_BYTES;
 
 use super::error::RequestError;
 use super::runs;

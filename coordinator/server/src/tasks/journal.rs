@@ -8,7 +8,7 @@ use obelysk_coordinator_blobs::{BlobError, Blobs};
 use obelysk_net::identity::unix_now;
 use obelysk_net::service::task_jobs::Spent;
 use obelysk_net::service::tasks::{Blob, TaskResult};
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use serde::{Deserialize, Serialize};
 
 const VERSION: u32 = 1;

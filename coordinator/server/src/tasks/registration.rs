@@ -9,7 +9,7 @@ use obelysk_net::service::catalog::is_valid_name;
 use obelysk_net::service::jobs::JobKind;
 use obelysk_net::service::task_jobs::{Accepted, Registration};
 use obelysk_net::service::tasks::Blob;
-use obelysk_protocol::wire::MAX_TEXT_BYTES;
+use obelysk_wire::MAX_TEXT_BYTES;
 
 use super::error::RequestError;
 use super::graph::{Graph, Judging};

@@ -8,7 +8,7 @@ use obelysk_coordinator_core::JobId;
 use obelysk_net::identity::{Id, NodeKeyId};
 use obelysk_net::service::task_jobs::Spent;
 use obelysk_net::service::tasks::{Blob, Order, Resources, Task, TaskId, Worker};
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use tokio::sync::{mpsc, watch};
 
 use super::graph::Graph;

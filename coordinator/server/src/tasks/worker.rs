@@ -10,7 +10,7 @@ use obelysk_net::service::tasks::{
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::answer_fetch;
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
-use obelysk_protocol::wire::{BlobFetch, BlobRef, MAX_TEXT_BYTES};
+use obelysk_wire::{BlobFetch, BlobRef, MAX_TEXT_BYTES};
 use tokio::sync::mpsc;
 
 use super::error::ResultError;

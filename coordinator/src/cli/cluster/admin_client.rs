@@ -18,11 +18,11 @@ use obelysk_net::service::Dialer;
 use obelysk_net::service::jobs::{self, JobStatus};
 use obelysk_net::transport::quinn::{Connection, Endpoint};
 use obelysk_net::transport::{CLOSE_DONE, connect};
-use obelysk_protocol::wire::{
+use obelysk_runtime::cluster::{admin, credentials};
+use obelysk_wire::{
     ClientEntry, ClientsAfter, MAX_CONTROL_BYTES, Message, ModelWithdraw, NodeDrain, NodeEntry,
     NodeEvict, NodesAfter, TokenEntry, TokenNew, TokenRevoke, TokensAfter,
 };
-use obelysk_runtime::cluster::{admin, credentials};
 use std::path::PathBuf;
 
 /// Timeout for connecting to one particular coordinator, as health probes do.
@@ -310,7 +310,7 @@ async fn create_token(out: &Out, home: &Home, args: TokenArgs) -> Result<(), Fai
     for address in &args.address {
         CoordinatorAddress::from_host_port(address, pin)?;
     }
-    if args.address.len() > obelysk_protocol::wire::MAX_ADDRESSES {
+    if args.address.len() > obelysk_wire::MAX_ADDRESSES {
         return Err(Failure::input("a token takes up to 8 addresses"));
     }
     let token = admin_client

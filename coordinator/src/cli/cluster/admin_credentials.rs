@@ -8,7 +8,7 @@ use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use obelysk_net::identity::write_private;
-use obelysk_protocol::wire::{AdminsRevoke, Message};
+use obelysk_wire::{AdminsRevoke, Message};
 
 /// Runs `admin …`.
 pub fn run(out: &Out, home: &Home, command: &AdminCommand) -> Result<(), Failure> {

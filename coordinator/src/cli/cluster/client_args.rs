@@ -6,7 +6,7 @@ use chrono::NaiveDate;
 use clap::{Args, Subcommand, value_parser};
 use obelysk_net::service::accounts::{Limits, MAX_JOBS, MAX_WEIGHT};
 use obelysk_net::service::teams::Rules;
-use obelysk_protocol::wire::MAX_NAME_BYTES;
+use obelysk_wire::MAX_NAME_BYTES;
 use std::path::PathBuf;
 
 pub const GIGABYTE: u64 = 1_000_000_000;

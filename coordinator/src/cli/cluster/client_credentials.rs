@@ -13,8 +13,8 @@ use obelysk_net::identity::{Credential, Id, unix_now, write_private};
 use obelysk_net::service::ServiceError;
 use obelysk_net::service::accounts::{self, Limits};
 use obelysk_net::service::teams::{self, DEFAULT_LIFETIME_S, Request, Rules};
-use obelysk_protocol::wire::{ClientEntry, ClientRevoke, Message};
 use obelysk_runtime::cluster::remote::{ClusterClient, GenerateOn};
+use obelysk_wire::{ClientEntry, ClientRevoke, Message};
 use std::path::Path;
 
 /// Runs `client …`.

@@ -98,7 +98,7 @@ impl Home {
             .collect::<Result<Vec<_>, _>>()?;
         if models.is_empty() {
             // Only registrations with hidden weights have an epoch.
-            opened.retain(|model| model.registered.epoch.is_none());
+            opened.retain(|model| !model.registered.has_hidden_weights());
         }
         if opened.is_empty() {
             return Err(Failure::input(if names.is_empty() {

@@ -2,7 +2,7 @@
 
 use super::output::{Out, escape};
 use indicatif::ProgressBar;
-use obelysk_protocol::wire::WorkKind;
+use obelysk_wire::WorkKind;
 use std::collections::BTreeMap;
 
 /// Number of work items per segment, one of each kind: forward, commit and prove.

@@ -4,8 +4,8 @@
 use super::job_progress::JobBar;
 use super::output::Out;
 use indicatif::ProgressBar;
-use obelysk_protocol::wire::Event;
 use obelysk_runtime::host::{Host, Stage};
+use obelysk_wire::Event;
 use serde_json::Value;
 use std::pin::Pin;
 

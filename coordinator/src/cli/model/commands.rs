@@ -450,7 +450,7 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
         "row_log": descriptor.row_log(), "blowup_log": descriptor.blowup_log(), "tile_logs": [descriptor.tile_k_log(), descriptor.tile_n_log()],
         "queries": registered.security.queries, "grinding": { "seed": seed_grinding, "fold": registered.security.g_fold, "query": registered.security.g_query },
         "suite": registered.suite(), "functions": registered.tables.map(|root| hex(&root)), "roots": roots, "tokens": tokens, "security_bits": bits, "security": table(&budget),
-        "hidden": registered.epoch.is_some(), "proofs_left": proofs_left, "joint_security_bits": aggregated_bits, "joint_security": table(&aggregated_budget), "fidelity": fidelity,
+        "hidden": registered.has_hidden_weights(), "proofs_left": proofs_left, "joint_security_bits": aggregated_bits, "joint_security": table(&aggregated_budget), "fidelity": fidelity,
         "format": encode::version(descriptor), "one_answer": registered.fixes_one_answer(), "trees": trees, "groups": group_sizes,
         "delta_rule": delta_rules.first().map(|rule| json!({ "layers": delta_rules.len(), "key_heads": rule.key_heads, "value_heads": rule.heads.len(), "head_dim": rule.head_dim })),
         "experts": experts.map(|experts| json!({ "count": experts.count, "active": experts.active })),

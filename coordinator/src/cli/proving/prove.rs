@@ -101,7 +101,7 @@ fn note_if_unrepeatable(out: &Out, model: &Model, inference: &Inference, args: &
         return;
     }
     let sampling = inference.sequences().iter().find_map(|s| s.sampling);
-    if model.registration().epoch.is_some() {
+    if model.registration().has_hidden_weights() {
         out.note(
             "if this command is killed, use `obelysk cluster job fetch`: repeating it uses up \
              another proof of the hidden weights",

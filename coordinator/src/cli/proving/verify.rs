@@ -159,7 +159,7 @@ fn verify_and_print(
         "seconds": seconds,
         "proof_bytes": proof_bytes.len(),
         "model_id": hex(&model.id),
-        "hidden": model.registered.epoch.is_some(),
+        "hidden": model.registered.has_hidden_weights(),
         "mode": Header::read(&mut Reader::new(skip_to_header(proof_bytes))).ok().map(|header| header.mode).or(statement.map(|statement| statement.mode as u8)),
         "checkpoint": checkpoint.map(|checkpoint| hex(checkpoint.id())),
         "inherited_tokens": verdict.map(Verdict::inherited_tokens),
@@ -360,7 +360,7 @@ fn print_statement(
 
     out.field("model id", hex(verdict.model_id()));
     // Only a registration with hidden weights has an epoch, the id of its masked commitments.
-    if model.registered.epoch.is_some() {
+    if model.registered.has_hidden_weights() {
         out.field(
             "weights",
             "hidden: the same for every proof with this model id, and known to the party that \

@@ -1,8 +1,8 @@
 //! Turns the progress of proving and compressing into the percentage that the clients of `serve` see.
 
 use crate::cli::common::job_progress::StepCounter;
-use obelysk_protocol::wire::Event;
 use obelysk_runtime::host::{Host, LogHost, Stage};
+use obelysk_wire::Event;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -78,7 +78,9 @@ impl BatchProver {
         max_proving: u32,
     ) -> Result<Self, Failure> {
         let sdk = home.sdk_with_host(LogHost);
-        let has_hidden_weights = models.iter().any(|model| model.registered.epoch.is_some());
+        let has_hidden_weights = models
+            .iter()
+            .any(|model| model.registered.has_hidden_weights());
         let is_serial = has_hidden_weights || nodes.dialer.is_none();
         let entry = |model: &ModelFolder| (model.id, sdk.model_of(model.clone()));
         let settings = Settings {
@@ -146,7 +148,7 @@ impl BatchProver {
         on_progress: &dyn Fn(u8),
     ) -> Result<Vec<u8>, ProveError> {
         let (model, inference) = self.inference(model, &batch.ids, &batch.sequences, batch.lists());
-        let proved = if model.registration().epoch.is_some() {
+        let proved = if model.registration().has_hidden_weights() {
             self.prove_with_permit(&model, &inference, on_progress)
         } else {
             let prove =

@@ -132,7 +132,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         let first_use = selection.register_options();
         let model = remote::open_model(out, home, remote.as_ref(), name, first_use)?;
         obelysk_runtime::proving::prove::check_provable_on_nodes(&model.registered)?;
-        if shared_location.is_some() && model.registered.epoch.is_some() {
+        if shared_location.is_some() && model.registered.has_hidden_weights() {
             return Err(Failure::input(format!(
                 "`{name}` has hidden weights, whose limit on proofs only one machine can keep: remove --shared"
             )));
@@ -369,7 +369,7 @@ fn requested_device(args: &EndpointArgs) -> Result<Option<DeviceChoice>, Failure
     // A node of the cluster, or the upstream, may be using this machine's GPUs.
     let leaves_gpus = args.coordinator.is_some() || args.upstream.is_given();
     match args.device.device.as_deref() {
-        None | Some(AUTO_DEVICE) if gpu_only => Ok(Some(DeviceChoice::AllCards)),
+        None | Some(AUTO_DEVICE) if gpu_only => Ok(Some(DeviceChoice::AllGpus)),
         None if leaves_gpus => Ok(Some(DeviceChoice::Cpu)),
         None | Some(AUTO_DEVICE) => Ok(None),
         Some(device) => {

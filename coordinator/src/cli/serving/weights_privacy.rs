@@ -21,7 +21,7 @@ impl Publicity<'_> {
     /// Returns whether the proofs of the model that was opened as `given` would reveal a secret.
     pub fn is_private(&self, given: &str, model: &ModelFolder) -> bool {
         let is_declared = |name: &String| name == given || *name == name_of(model);
-        model.registered.epoch.is_none()
+        !model.registered.has_hidden_weights()
             && !self.declared.iter().any(is_declared)
             && !is_published(self.home, model, self.may_have_keys)
     }

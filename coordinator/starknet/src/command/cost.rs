@@ -9,9 +9,9 @@ use crate::fee::{Bid, Bound, Bounds, MAX_L2_GAS, MIN_L2_PRICE, strk, strk_rounde
 use crate::forecast::{Forecast, Parts};
 use crate::release::{COMPRESSED_CONTRACTS, CONTRACTS, Contract, DEPLOY_GAS, with_libraries};
 use crate::submit::compressed;
+use obelysk_chain::Shape;
+use obelysk_chain::calls::MAX_CALL;
 use obelysk_gates::compressed::Statement;
-use obelysk_protocol::chain::Shape;
-use obelysk_protocol::chain::calls::MAX_CALL;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::registered::Registered;

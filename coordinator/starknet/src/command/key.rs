@@ -3,7 +3,7 @@
 use super::Report;
 use crate::ChainError;
 use crate::submit::ChainModel;
-use obelysk_protocol::chain::{Shape, calls, programs};
+use obelysk_chain::{Shape, calls, programs};
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};

@@ -3,11 +3,11 @@
 
 use super::{CHAIN_RATE, Forecast, JOIN_LABEL, input_error};
 use crate::ChainError;
-use obelysk_protocol::chain::calldata::{OpenedShape, TreeShape};
-use obelysk_protocol::chain::calls::{Limits, takes_second_encoding};
-use obelysk_protocol::chain::joint::Plan;
-use obelysk_protocol::chain::lists::evaluations;
-use obelysk_protocol::chain::{HALVES, NONCES, Program, SYMBOLS, Shape, cost};
+use obelysk_chain::calldata::{OpenedShape, TreeShape};
+use obelysk_chain::calls::{Limits, takes_second_encoding};
+use obelysk_chain::joint::Plan;
+use obelysk_chain::lists::evaluations;
+use obelysk_chain::{HALVES, NONCES, Program, SYMBOLS, Shape, cost};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::opening::{OpeningParams, STEP, row_vars};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
@@ -36,8 +36,8 @@ pub(super) fn for_contract(mut model: Registered) -> Result<Registered, ChainErr
     }
     match &mut model.descriptor {
         Descriptor::Encoder(descriptor) => descriptor.blowup_log = CHAIN_RATE,
-        Descriptor::Decoder(descriptor) => descriptor.blowup_log = CHAIN_RATE,
-        Descriptor::Language(_) => {}
+        Descriptor::Int8(descriptor) => descriptor.blowup_log = CHAIN_RATE,
+        Descriptor::Int16(_) => {}
     }
     let security = SecurityParams::standard(model.descriptor.blowup_log());
     model.security = if model.is_joint() {
@@ -52,7 +52,7 @@ pub(super) fn for_contract(mut model: Registered) -> Result<Registered, ChainErr
 /// openings.
 fn with_one_group(mut model: Registered) -> Result<Registered, ChainError> {
     // Only with groups do large models get a rate above 1/4.
-    if let Descriptor::Language(descriptor) = &mut model.descriptor {
+    if let Descriptor::Int16(descriptor) = &mut model.descriptor {
         descriptor.blowup_log = descriptor.blowup_log.max(2);
     }
     model.opening().validate().map_err(input_error)?;
@@ -60,8 +60,8 @@ fn with_one_group(mut model: Registered) -> Result<Registered, ChainError> {
         choose_row_log(&model.descriptor, model.descriptor.layer_count()).map_err(input_error)?;
     match &mut model.descriptor {
         Descriptor::Encoder(descriptor) => descriptor.row_log = row_log,
-        Descriptor::Decoder(descriptor) => descriptor.row_log = row_log,
-        Descriptor::Language(descriptor) => descriptor.row_log = row_log,
+        Descriptor::Int8(descriptor) => descriptor.row_log = row_log,
+        Descriptor::Int16(descriptor) => descriptor.row_log = row_log,
     }
     Ok(model.with_joint_root([0; 32]))
 }

@@ -8,11 +8,11 @@ use super::{
 use crate::ChainError;
 use crate::abi::Abi;
 use crate::release::{COMPRESSED_ADDRESS, VERIFIER_ADDRESS};
+use obelysk_chain::calldata::write_head;
+use obelysk_chain::calls::{self, ContractCall, MAX_CARRIED, invoke_felts, split_within};
+use obelysk_chain::{HALVES, NONCES, put_extension, query_arguments};
 use obelysk_gates::circuit::{GateCircuit, words_of};
 use obelysk_gates::compressed::{Statement, VerificationKey, WRAP_KEY, WrappedProof};
-use obelysk_protocol::chain::calldata::write_head;
-use obelysk_protocol::chain::calls::{self, ContractCall, MAX_CARRIED, invoke_felts, split_within};
-use obelysk_protocol::chain::{HALVES, NONCES, put_extension, query_arguments};
 use obelysk_protocol::circuit::padded::MAX_CHOICE_IDS;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;

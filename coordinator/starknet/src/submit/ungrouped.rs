@@ -6,7 +6,7 @@ use super::{
 use crate::ChainError;
 use crate::abi::Abi;
 use crate::release::VERIFIER_ADDRESS;
-use obelysk_protocol::chain::{Program, calls};
+use obelysk_chain::{Program, calls};
 use obelysk_protocol::verifier::registered::Registered;
 use starknet_rust_core::types::Felt;
 

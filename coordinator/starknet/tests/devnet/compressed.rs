@@ -4,10 +4,10 @@
 use crate::fixture::VerifierFixture;
 use crate::int16::{assert_rejected, calls_to, list_range, single_step, tampered_call};
 use crate::joint::golden_folder;
+use obelysk_chain::{HALVES, NONCES};
 use obelysk_gates::circuit::{GateCircuit, words_of};
 use obelysk_gates::compressed::{CompressedProof, WRAP_KEY, WrappedProof};
 use obelysk_gates::verifier::BUS_GRINDING_BITS;
-use obelysk_protocol::chain::{HALVES, NONCES};
 use obelysk_protocol::field::ONE;
 use obelysk_protocol::transcript::{Blake2s, Poseidon252, domain};
 use obelysk_protocol::verifier::{logup, sumcheck};

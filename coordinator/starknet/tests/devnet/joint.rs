@@ -8,9 +8,9 @@ use crate::int16::{assert_rejected, calls_to, list_range, single_step, tampered_
 use crate::origin::Submit;
 use crate::verdicts::decode_open_trees;
 use clap::Parser as _;
-use obelysk_protocol::chain::calls::{Limits, session_calls_for};
-use obelysk_protocol::chain::joint::JointLayout;
-use obelysk_protocol::chain::{Session, parse, session};
+use obelysk_chain::calls::{Limits, session_calls_for};
+use obelysk_chain::joint::JointLayout;
+use obelysk_chain::{Session, parse, session};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::Poseidon252;
 use obelysk_protocol::verifier::opening::CombinedProof;

@@ -5,11 +5,9 @@ use crate::fixture::VerifierFixture;
 use crate::groups::after_held;
 use crate::int16::{assert_rejected, calls_to, list_range, single_step, tampered_call};
 use crate::joint::{check_submit_command, golden_folder};
-use obelysk_protocol::chain::calldata::write_claims;
-use obelysk_protocol::chain::calls::{ContractCall, Limits, register, session_calls_with_division};
-use obelysk_protocol::chain::{
-    Division, Program, SegmentTrace, Session, parse, session, session_with,
-};
+use obelysk_chain::calldata::write_claims;
+use obelysk_chain::calls::{ContractCall, Limits, register, session_calls_with_division};
+use obelysk_chain::{Division, Program, SegmentTrace, Session, parse, session, session_with};
 use obelysk_protocol::field::{M31, ONE};
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_protocol::verifier::segment::ClaimsProof;

@@ -2,10 +2,8 @@
 //! transaction, so the call is built here and executed without sending it.
 
 use crate::fixture::VerifierFixture;
-use obelysk_protocol::chain::calls::{
-    dequantize_bits, descriptor, key, matmul_dims, public_data, shape_of,
-};
-use obelysk_protocol::chain::{parse, put_extension, session};
+use obelysk_chain::calls::{dequantize_bits, descriptor, key, matmul_dims, public_data, shape_of};
+use obelysk_chain::{parse, put_extension, session};
 use obelysk_starknet::Felt;
 use obelysk_starknet::transaction::Call;
 

@@ -9,10 +9,8 @@
 //! the first tree. For the head, only rejections are therefore compared.
 
 use crate::fixture::VerifierFixture;
-use obelysk_protocol::chain::calldata::{
-    OpeningData, read_opening, read_segment, reassemble_trees,
-};
-use obelysk_protocol::chain::{Session, parse, session};
+use obelysk_chain::calldata::{OpeningData, read_opening, read_segment, reassemble_trees};
+use obelysk_chain::{Session, parse, session};
 use obelysk_protocol::transcript::Poseidon252;
 use obelysk_protocol::verifier::aggregate::{
     ForkSeeds, SegmentBoundaries, SegmentInstance, StatementView as _,

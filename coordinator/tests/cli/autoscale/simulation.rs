@@ -7,7 +7,7 @@ use obelysk_coordinator::core::view::{ItemState, ItemView, JobView, View};
 use obelysk_coordinator::core::{JobId, NodeId, Work};
 use obelysk_net::engine::WorkKind;
 use obelysk_net::service::supply::{Fitness, Overview};
-use obelysk_protocol::wire::NodeState;
+use obelysk_wire::NodeState;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

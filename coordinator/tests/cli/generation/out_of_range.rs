@@ -34,11 +34,11 @@ fn changed_home(change: fn(&mut Int16Model)) -> TestHome {
     let source = home.path("changed");
     copy_private_folder(&home.path("home/models/tiny"), &source);
     let model = StoredModel::open(&source, 0).unwrap();
-    let Descriptor::Language(mut descriptor) = model.descriptor().clone() else {
+    let Descriptor::Int16(mut descriptor) = model.descriptor().clone() else {
         unreachable!()
     };
     change(&mut descriptor);
-    store::write_descriptor(&source, &Descriptor::Language(descriptor)).unwrap();
+    store::write_descriptor(&source, &Descriptor::Int16(descriptor)).unwrap();
     home.run(&[
         "model",
         "register",

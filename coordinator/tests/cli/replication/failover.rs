@@ -9,7 +9,7 @@ use obelysk_net::identity::{Credential, send_request, unix_now};
 use obelysk_net::service::{self, Dialer, jobs};
 use obelysk_net::transport::quinn::ConnectionError;
 use obelysk_netem::{Faults, UdpRelay};
-use obelysk_protocol::wire::{Message, PeersGet};
+use obelysk_wire::{Message, PeersGet};
 use std::fs::File;
 use std::time::Duration;
 

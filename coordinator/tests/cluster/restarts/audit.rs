@@ -8,7 +8,7 @@ use obelysk_coordinator::core::{Effect, Fact, JobEvent, JobId, MAX_NODE_DEATHS, 
 use obelysk_coordinator::ledger::{Entry, Ledger};
 use obelysk_net::engine::WorkKind;
 use obelysk_net::identity::NodeKeyId;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 #[derive(Debug, Default)]
 pub(super) struct Audit {

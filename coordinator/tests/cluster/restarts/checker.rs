@@ -5,7 +5,7 @@ use super::{Event, JOB, Simulation, TOY};
 use crate::toy::join_results;
 use obelysk_coordinator::core::{Effect, Input};
 use obelysk_coordinator::ledger::JobOutcome;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 impl Simulation {
     /// Gives the client the job's outcome, if the job has ended.

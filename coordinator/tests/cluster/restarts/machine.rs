@@ -11,7 +11,7 @@ use crate::toy::MODEL;
 use crate::toy_groups::Cheat;
 use obelysk_coordinator::core::{Input, JobId, Needs, NodeId, Work};
 use obelysk_net::engine::EngineError;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 /// A work assignment as stored by a node.
 #[derive(Debug, Clone)]

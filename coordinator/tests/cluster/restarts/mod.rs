@@ -28,8 +28,8 @@ use obelysk_coordinator::consensus::Machine as _;
 use obelysk_coordinator::core::{Effect, Input, JobId, Needs, NodeId, Outbox, Policy, State};
 use obelysk_coordinator::ledger::{Entry, Ledger, Roster};
 use obelysk_net::identity::{Id, NodeKeyId};
-use obelysk_protocol::wire::BlobRef;
 use obelysk_test_support::SplitMix64;
+use obelysk_wire::BlobRef;
 
 const POLICY: Policy = Policy {
     lease_ms: 1000,

@@ -6,7 +6,7 @@ use crate::group_rules::GroupBug;
 use crate::toy::MODEL;
 use obelysk_coordinator::core::{Input, Work};
 use obelysk_net::engine::WorkKind;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 
 impl Simulation {
     /// Runs the text through the machines that this leader knows, and offers their states for the

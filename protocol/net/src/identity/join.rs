@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use obelysk_protocol::wire::{
+use obelysk_wire::{
     ALPN_JOIN, AdminNew, ClientNew, Coordinators, CoordinatorsGet, Enrol, Enrolled, Message, Probe,
     Probed, Renew,
 };
@@ -436,6 +436,6 @@ fn validate_enrolment(
 pub fn merge_addresses(old: &[String], new: Vec<String>) -> Vec<String> {
     let mut all = old.to_vec();
     all.extend(new.into_iter().filter(|a| !old.contains(a)));
-    all.truncate(obelysk_protocol::wire::MAX_ADDRESSES);
+    all.truncate(obelysk_wire::MAX_ADDRESSES);
     all
 }

@@ -2,7 +2,7 @@
 //! signature to one connection, certificate signing request (`csr`), token and time, so that the
 //! signature cannot be reused.
 
-use obelysk_protocol::wire::Enrol;
+use obelysk_wire::Enrol;
 use quinn::Connection;
 use ring::signature::{ED25519, UnparsedPublicKey};
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use obelysk_protocol::wire::{ALPN_JOIN, Message, Probe, Probed};
+use obelysk_wire::{ALPN_JOIN, Message, Probe, Probed};
 
 use super::{send_request, unix_now};
 use crate::address::CoordinatorAddress;

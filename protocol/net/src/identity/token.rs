@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 use data_encoding::BASE32_NOPAD;
 use obelysk_protocol::verifier::bytes::{BytesError, Reader};
-use obelysk_protocol::wire::{MAX_ADDRESS_BYTES, MAX_ADDRESSES};
+use obelysk_wire::{MAX_ADDRESS_BYTES, MAX_ADDRESSES};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use zeroize::Zeroizing;

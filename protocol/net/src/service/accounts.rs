@@ -42,7 +42,7 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             weight: 1,
-            max_priority: obelysk_protocol::wire::MAX_PRIORITY,
+            max_priority: obelysk_wire::MAX_PRIORITY,
             max_jobs: 64,
             monthly_tokens: None,
             monthly_cpu_seconds: None,

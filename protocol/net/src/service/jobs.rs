@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use obelysk_protocol::wire;
+use obelysk_wire as wire;
 use serde::{Deserialize, Serialize};
 
 use super::{Dialer, LeaderStream, ServiceError, receive, send};

@@ -32,7 +32,7 @@ pub mod weights;
 
 use std::time::Duration;
 
-use obelysk_protocol::wire::{HEADER_BYTES, Message};
+use obelysk_wire::{HEADER_BYTES, Message};
 use quinn::{Connection, RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt as _;

@@ -6,7 +6,7 @@
 //!
 //! Clients use [`super::task_jobs`], which also has the name of this service.
 
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::{Id, NodeKeyId};

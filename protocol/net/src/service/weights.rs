@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use obelysk_protocol::wire::{BlobRef, Message};
+use obelysk_wire::{BlobRef, Message};
 use quinn::{Connection, RecvStream, SendStream};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use ring::rand::{SecureRandom as _, SystemRandom};

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hyper::body::Bytes;
-use obelysk_protocol::wire::{BlobRef, BlobWhere, Message};
+use obelysk_wire::{BlobRef, BlobWhere, Message};
 use quinn::Connection;
 use reqwest::header::RANGE;
 use reqwest::{Client, ClientBuilder, Response, StatusCode};

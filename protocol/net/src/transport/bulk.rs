@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use obelysk_protocol::wire::{
+use obelysk_wire::{
     BlobGet, BlobPut, BlobRef, BlobSent, FrameHeader, MAX_CHUNK_BYTES, Message, MessageId,
     WireError,
 };

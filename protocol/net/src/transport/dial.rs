@@ -249,11 +249,7 @@ impl AddressDialer {
         let mut transport = client_transport();
         // Connections for joining the cluster transfer no blobs, so they skip the search for large
         // packets.
-        if !self
-            .alpn
-            .iter()
-            .any(|name| name == obelysk_protocol::wire::ALPN_JOIN)
-        {
+        if !self.alpn.iter().any(|name| name == obelysk_wire::ALPN_JOIN) {
             link::enable_large_packets(&mut transport);
         }
         let local = if self.remote.is_ipv4() {

@@ -1,7 +1,7 @@
 //! Reads and writes messages on a byte stream. A payload is read into memory only after its header
 //! has been validated.
 
-use obelysk_protocol::wire::{FrameHeader, HEADER_BYTES, Message, WireError};
+use obelysk_wire::{FrameHeader, HEADER_BYTES, Message, WireError};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::error::TransportError;
@@ -121,7 +121,7 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-    use obelysk_protocol::wire::{MAGIC, MAX_CONTROL_BYTES, MessageId, ResultAck};
+    use obelysk_wire::{MAGIC, MAX_CONTROL_BYTES, MessageId, ResultAck};
 
     async fn read(bytes: &[u8]) -> Result<Option<Message>, TransportError> {
         let mut stream = bytes;

@@ -158,7 +158,7 @@ pub async fn connect(
     address: &CoordinatorAddress,
     identity: Option<&ClientIdentity>,
 ) -> Result<(Endpoint, quinn::Connection), TransportError> {
-    connect_alpn(address, identity, &[obelysk_protocol::wire::ALPN]).await
+    connect_alpn(address, identity, &[obelysk_wire::ALPN]).await
 }
 
 /// Like [`connect`], but offers the given ALPN names, such as the one for joining, or an unknown

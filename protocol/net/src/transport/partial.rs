@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use obelysk_protocol::wire::{BlobRef, CHUNK_BYTES, Outline};
+use obelysk_wire::{BlobRef, CHUNK_BYTES, Outline};
 
 use crate::error::TransportError;
 

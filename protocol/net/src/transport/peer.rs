@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use obelysk_protocol::wire::ALPN_PEER;
+use obelysk_wire::ALPN_PEER;
 use quinn::{Connection, Endpoint, TransportConfig, VarInt};
 
 use super::tls::{self, ClientIdentity, Fingerprint, ServerTls};

@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use obelysk_protocol::wire::{
+use obelysk_wire::{
     BlobFetch, BlobHave, BlobOffer, BlobPart, BlobRef, CHUNK_BYTES, MAX_CHUNK_BYTES, Message,
     MessageId, Outline, OutlineBuilder,
 };

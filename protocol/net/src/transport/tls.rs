@@ -323,12 +323,9 @@ pub(super) fn server_config(
     let (client_verifier, alpn): (_, &[&[u8]]) = match audience {
         Audience::Anyone => (
             client_verifier.allow_unauthenticated(),
-            &[
-                obelysk_protocol::wire::ALPN,
-                obelysk_protocol::wire::ALPN_JOIN,
-            ],
+            &[obelysk_wire::ALPN, obelysk_wire::ALPN_JOIN],
         ),
-        Audience::Coordinators => (client_verifier, &[obelysk_protocol::wire::ALPN_PEER]),
+        Audience::Coordinators => (client_verifier, &[obelysk_wire::ALPN_PEER]),
     };
     let client_verifier = client_verifier
         .build()

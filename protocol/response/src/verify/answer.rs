@@ -259,7 +259,7 @@ impl<'a> Replay<'a> {
         let signature = exchange.claims()["proofs"][index]["seed_signature"].as_str();
         // The signature arrives with the finish reason.
         let is_signature_due = signature.is_none() && exchange.is_unfinished(index);
-        let hides_weights = self.model.registered.epoch.is_some();
+        let hides_weights = self.model.registered.has_hidden_weights();
         Ok(match &self.request.seed_source {
             SeedSource::Nonce { key, nonce } if !is_signature_due => {
                 let signature: SeedSignature = signature.unwrap_or_default().parse()?;

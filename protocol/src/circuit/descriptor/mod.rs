@@ -58,9 +58,9 @@ pub enum Descriptor {
     /// An encoder, which embeds or classifies texts.
     Encoder(Encoder),
     /// An int8 decoder: greedy generation with 8-bit weights.
-    Decoder(Decoder),
+    Int8(Decoder),
     /// An int16 decoder: generation with 16-bit weights, the precision that trained models need.
-    Language(Int16Model),
+    Int16(Int16Model),
 }
 
 /// Defines a getter for a field that all three kinds of model have.
@@ -71,8 +71,8 @@ macro_rules! all {
         pub const fn $name(&self) -> $type {
             match self {
                 Self::Encoder(m) => m.$name,
-                Self::Decoder(m) => m.$name,
-                Self::Language(m) => m.$name,
+                Self::Int8(m) => m.$name,
+                Self::Int16(m) => m.$name,
             }
         }
     };
@@ -125,8 +125,8 @@ impl Descriptor {
     #[must_use]
     pub const fn max_tokens(&self) -> usize {
         match self {
-            Self::Encoder(_) | Self::Decoder(_) => MAX_INT8_TOKENS,
-            Self::Language(_) => MAX_TOKENS,
+            Self::Encoder(_) | Self::Int8(_) => MAX_INT8_TOKENS,
+            Self::Int16(_) => MAX_TOKENS,
         }
     }
 
@@ -135,8 +135,8 @@ impl Descriptor {
     pub fn name(&self) -> &str {
         match self {
             Self::Encoder(model) => &model.name,
-            Self::Decoder(model) => &model.name,
-            Self::Language(model) => &model.name,
+            Self::Int8(model) => &model.name,
+            Self::Int16(model) => &model.name,
         }
     }
 
@@ -145,8 +145,8 @@ impl Descriptor {
     pub fn layer_count(&self) -> usize {
         match self {
             Self::Encoder(model) => model.layers.len(),
-            Self::Decoder(model) => model.layers.len(),
-            Self::Language(model) => model.layers.len(),
+            Self::Int8(model) => model.layers.len(),
+            Self::Int16(model) => model.layers.len(),
         }
     }
 
@@ -158,8 +158,8 @@ impl Descriptor {
     pub const fn boundary_columns(&self, tokens: usize) -> usize {
         match self {
             Self::Encoder(_) => 1,
-            Self::Decoder(_) => 3,
-            Self::Language(_) => 2 * TokenBlocks::blocks(tokens).count,
+            Self::Int8(_) => 3,
+            Self::Int16(_) => 2 * TokenBlocks::blocks(tokens).count,
         }
     }
 
@@ -167,8 +167,8 @@ impl Descriptor {
     #[must_use]
     pub fn boundary_vars(&self, tokens: usize) -> usize {
         let rows = match self {
-            Self::Encoder(_) | Self::Decoder(_) => log2_ceil(tokens),
-            Self::Language(_) => TokenBlocks::blocks(tokens).log,
+            Self::Encoder(_) | Self::Int8(_) => log2_ceil(tokens),
+            Self::Int16(_) => TokenBlocks::blocks(tokens).log,
         };
         rows + log2_ceil(self.width() as usize)
     }
@@ -177,8 +177,8 @@ impl Descriptor {
     #[must_use]
     pub const fn weight_digits(&self) -> usize {
         match self {
-            Self::Encoder(_) | Self::Decoder(_) => 1,
-            Self::Language(_) => 2,
+            Self::Encoder(_) | Self::Int8(_) => 1,
+            Self::Int16(_) => 2,
         }
     }
 
@@ -231,7 +231,7 @@ impl Descriptor {
     /// Returns the int8 decoder mutably, or `None` for another kind of model.
     #[must_use]
     pub const fn decoder_mut(&mut self) -> Option<&mut Decoder> {
-        if let Self::Decoder(model) = self {
+        if let Self::Int8(model) = self {
             Some(model)
         } else {
             None
@@ -241,7 +241,7 @@ impl Descriptor {
     /// Returns the int16 decoder, or `None` for another kind of model.
     #[must_use]
     pub const fn int16(&self) -> Option<&Int16Model> {
-        if let Self::Language(model) = self {
+        if let Self::Int16(model) = self {
             Some(model)
         } else {
             None
@@ -251,7 +251,7 @@ impl Descriptor {
     /// Returns the int8 decoder, or `None` for another kind of model.
     #[must_use]
     pub const fn decoder(&self) -> Option<&Decoder> {
-        if let Self::Decoder(model) = self {
+        if let Self::Int8(model) = self {
             Some(model)
         } else {
             None

@@ -58,7 +58,7 @@ impl Descriptor {
     /// unchanged.
     pub fn set_sections(&mut self, sections: &Sections) -> Result<(), SectionError> {
         match self {
-            Self::Language(model) if !model.hidden_weights => {
+            Self::Int16(model) if !model.hidden_weights => {
                 model.one_witness = sections.one_witness;
                 Ok(())
             }

@@ -157,7 +157,7 @@ pub(crate) fn append(prefix: Vec<u8>, descriptor: &Descriptor) -> Vec<u8> {
             ]);
             writer.encoder(encoder);
         }
-        Descriptor::Decoder(model) => {
+        Descriptor::Int8(model) => {
             writer.0.push(DECODER);
             writer.name(&model.name);
             writer.words(&[
@@ -177,7 +177,7 @@ pub(crate) fn append(prefix: Vec<u8>, descriptor: &Descriptor) -> Vec<u8> {
             ]);
             writer.decoder(model);
         }
-        Descriptor::Language(model) => {
+        Descriptor::Int16(model) => {
             let kind = if model.head.fraction.is_some() {
                 INT16_SAMPLING
             } else {
@@ -236,7 +236,7 @@ pub fn decode(bytes: &[u8]) -> Result<Descriptor, DecodeError> {
     let geometry = reader.array("geometry")?;
     let mut descriptor = match kind {
         ENCODER => Descriptor::Encoder(reader.encoder(name, dims, geometry)?),
-        DECODER => Descriptor::Decoder(reader.decoder(name, dims, geometry)?),
+        DECODER => Descriptor::Int8(reader.decoder(name, dims, geometry)?),
         other => {
             let has_hidden_weights = other > INT16_SAMPLING;
             let has_hidden_biases = other > INT16_SAMPLING + HIDDEN_KIND_STEP;
@@ -247,7 +247,7 @@ pub fn decode(bytes: &[u8]) -> Result<Descriptor, DecodeError> {
                 INT16_SAMPLING => true,
                 _ => return Err(DecodeError::Flag("kind", other)),
             };
-            Descriptor::Language(reader.int16(
+            Descriptor::Int16(reader.int16(
                 name,
                 dims,
                 geometry,

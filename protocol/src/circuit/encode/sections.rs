@@ -120,7 +120,7 @@ impl DecodedSections {
         let Some(features) = self.layer_features else {
             return Ok(());
         };
-        let Descriptor::Language(model) = descriptor else {
+        let Descriptor::Int16(model) = descriptor else {
             return Err(wrong_kind());
         };
         let has_full_tables = model

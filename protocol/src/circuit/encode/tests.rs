@@ -122,7 +122,7 @@ fn int8_fixture() -> Descriptor {
         down: Accumulated { e: 11, limbs: 2 },
         ffn_branch: normed_branch,
     };
-    Descriptor::Decoder(Decoder {
+    Descriptor::Int8(Decoder {
         name: "decoder".into(),
         vocab: 10,
         positions: 8,
@@ -187,7 +187,7 @@ fn int16_fixture() -> Descriptor {
         window: 0,
         ..gated.clone()
     };
-    Descriptor::Language(Int16Model {
+    Descriptor::Int16(Int16Model {
         name: "language".into(),
         vocab: 3,
         positions: 8,
@@ -217,27 +217,27 @@ fn int16_fixture() -> Descriptor {
 
 /// Returns the int16 decoder fixture with support for sampling.
 fn sampling_fixture() -> Descriptor {
-    let Descriptor::Language(mut d) = int16_fixture() else {
+    let Descriptor::Int16(mut d) = int16_fixture() else {
         unreachable!("the fixture is an int16 decoder")
     };
     d.head.fraction = Some(21);
-    Descriptor::Language(d)
+    Descriptor::Int16(d)
 }
 
 /// Marks an int16 decoder's weights as hidden.
 fn with_hidden_weights(sample: Descriptor) -> Descriptor {
-    let Descriptor::Language(mut d) = sample else {
+    let Descriptor::Int16(mut d) = sample else {
         unreachable!("the fixture is an int16 decoder")
     };
     d.hidden_weights = true;
-    Descriptor::Language(d)
+    Descriptor::Int16(d)
 }
 
 fn with_hidden_biases(d: Descriptor) -> Descriptor {
-    let Descriptor::Language(d) = with_hidden_weights(d) else {
+    let Descriptor::Int16(d) = with_hidden_weights(d) else {
         unreachable!("the fixture is an int16 decoder")
     };
-    Descriptor::Language(Int16Model {
+    Descriptor::Int16(Int16Model {
         hidden_biases: 0b10_0101,
         ..d
     })

@@ -155,7 +155,7 @@ fn published_shapes_build_and_cost_scales_with_token_count() {
         let model = model_with_shape(shape, is_gpt2);
         // Each attention score needs four committed values and two lookups.
         let attention = [4, 2].map(|per_score| per_score * 64 * 64 * u64::from(model.heads));
-        let d = Descriptor::Language(model);
+        let d = Descriptor::Int16(model);
         let costs = |prompt, completion| {
             build_all_segments(&d, prompt, completion)
                 .iter()
@@ -248,7 +248,7 @@ fn sampling_adds_no_committed_column() {
         output: Vec::new(),
     };
     let head = |d: &Int16Model, input: &PublicInput| {
-        build(&Descriptor::Language(d.clone()), &exp_tables(), input, 2)
+        build(&Descriptor::Int16(d.clone()), &exp_tables(), input, 2)
     };
     let greedy = head(&model, &input(None)).unwrap();
     let sampled = head(&model, &input(sampling)).unwrap();

@@ -94,7 +94,7 @@ pub(crate) fn check_registration(
     model: &Registered,
     needs_format_4: bool,
 ) -> Result<(), ListsError> {
-    if model.epoch.is_some() {
+    if model.has_hidden_weights() {
         return Err(ListsError::HiddenWeights);
     }
     check_descriptor(&model.descriptor)?;

@@ -17,7 +17,7 @@ const NO_SLOT: &str = "a hybrid's link must start at one of its parent's slots";
 pub fn check_model(model: &Registered) -> Result<&Int16Model, VerifyError> {
     let reason = match model.descriptor.int16() {
         None => "only the proofs of an int16 decoder can be continued: prove each text on its own",
-        Some(decoder) if decoder.hidden_weights || model.epoch.is_some() => {
+        Some(decoder) if decoder.hidden_weights || model.has_hidden_weights() => {
             "proofs with hidden weights cannot be continued: prove each step with its whole \
              history, or register the model without --hidden"
         }

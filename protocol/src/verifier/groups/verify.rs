@@ -111,7 +111,7 @@ impl<'a, M: QueryMachine> GroupInstance<'a, M> {
     /// # Soundness
     /// As [`Group::verify_piece`].
     pub fn verify(&self, reader: &mut Reader<'_>) -> Result<f64, VerifyError> {
-        if self.model.epoch.is_some() {
+        if self.model.has_hidden_weights() {
             return Err(VerifyError::Hiding);
         }
         // A recording machine would have the roots of the states as constants.

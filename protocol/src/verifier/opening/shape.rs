@@ -204,7 +204,7 @@ pub struct OracleShape {
 impl OracleShape {
     /// Returns the number of rounds of the row sumcheck.
     #[must_use]
-    pub(crate) fn row_rounds(&self) -> u32 {
+    pub fn row_rounds(&self) -> u32 {
         match self.form {
             Form::Point => 0,
             Form::Tiles => row_vars(self.rows),

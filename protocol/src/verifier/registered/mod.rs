@@ -47,11 +47,17 @@ pub struct Registered {
 }
 
 impl Registered {
+    /// Returns whether proofs hide the weights.
+    #[must_use]
+    pub const fn has_hidden_weights(&self) -> bool {
+        self.epoch.is_some()
+    }
+
     /// Returns whether the registration has what a default one has: layer groups, public weights,
     /// and Blake2s.
     #[must_use]
     pub fn has_default_commitments(&self) -> bool {
-        self.is_grouped() && self.epoch.is_none() && self.tables.is_none()
+        self.is_grouped() && !self.has_hidden_weights() && self.tables.is_none()
     }
 
     /// Returns the root of the tree that holds a segment's weights, if it has any.
@@ -109,7 +115,7 @@ impl Registered {
     /// hidden weights has passes.
     #[must_use]
     pub fn max_tokens(&self) -> usize {
-        if self.tables.is_some() || self.epoch.is_some() {
+        if self.tables.is_some() || self.has_hidden_weights() {
             self.descriptor.max_tokens()
         } else {
             self.descriptor.max_long_tokens()
@@ -133,7 +139,7 @@ impl Registered {
     #[must_use]
     pub fn opening(&self) -> OpeningParams {
         self.security
-            .opening(&self.descriptor, self.epoch.is_some())
+            .opening(&self.descriptor, self.has_hidden_weights())
     }
 
     /// Checks that the model is registered for hash suite `S`. A contract opens commitments to the

@@ -155,7 +155,7 @@ impl Registered {
         }
         let mut former = self.clone();
         match &mut former.descriptor {
-            Descriptor::Language(model) if !model.hidden_weights => {
+            Descriptor::Int16(model) if !model.hidden_weights => {
                 // The earlier form lacks the number of fractional bits of a logit, which sampling
                 // needs.
                 model.head.fraction.take().map(|_| former)

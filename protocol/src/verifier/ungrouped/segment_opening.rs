@@ -197,7 +197,7 @@ pub fn verify_segment<S: HashSuite>(
         .with_stretching(model.security.is_stretched);
     // Only a model with hidden weights has an epoch. Its proof masks every sent value with a
     // one-time pad.
-    if model.epoch.is_some() {
+    if model.has_hidden_weights() {
         let input = input_with_pads::<S>(model, statement, &seeds.seed, index, circuit, boundaries);
         verify_padded(
             &mut transcript,

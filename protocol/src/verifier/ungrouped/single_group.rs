@@ -88,7 +88,7 @@ fn verify_separate_segments<S: HashSuite>(
             index,
             source: Box::new(error),
         };
-        let closing = if model.epoch.is_some() && !mode.opens_each() {
+        let closing = if model.has_hidden_weights() && !mode.opens_each() {
             let fork = verify_batched_fork::<S>(model, statement, seeds, own, boundaries, &proof)
                 .map_err(in_segment)?;
             batched.push(fork.segment);

@@ -74,8 +74,8 @@ impl SampleGroup {
             .max(descriptor.tile_k_log() + descriptor.tile_n_log());
         let [stored_row_log, blowup_log] = match &mut descriptor {
             Descriptor::Encoder(model) => [&mut model.row_log, &mut model.blowup_log],
-            Descriptor::Decoder(model) => [&mut model.row_log, &mut model.blowup_log],
-            Descriptor::Language(model) => [&mut model.row_log, &mut model.blowup_log],
+            Descriptor::Int8(model) => [&mut model.row_log, &mut model.blowup_log],
+            Descriptor::Int16(model) => [&mut model.row_log, &mut model.blowup_log],
         };
         *stored_row_log = row_log;
         *blowup_log = choice.blowup_log;

@@ -79,7 +79,7 @@ pub(super) fn layer_features<D: Device>(gpu: &CudaBackend<D>) -> Result<(), Chec
     first.sigmoid_routing = Some(SigmoidRouting::new(2, 1, vec![0, 900, 70, 5]));
     let features = [first, clamped, scaled];
     let mut model = with_row_log(toy::int16_with_features(&shape, &features), ROW_LOG);
-    if let Descriptor::Language(model) = &mut model.descriptor {
+    if let Descriptor::Int16(model) = &mut model.descriptor {
         // The device searches for clipped values, but this limit is too high for it to warn.
         let layer = &mut model.layers[0];
         toy::clip_activation(layer, layer.activation[CLIPPED_ENTRY]);
@@ -259,8 +259,8 @@ impl HiddenModel<'_> {
 fn with_row_log(mut model: IntegerModel, row_log: u8) -> IntegerModel {
     match &mut model.descriptor {
         Descriptor::Encoder(encoder) => encoder.row_log = row_log,
-        Descriptor::Decoder(decoder) => decoder.row_log = row_log,
-        Descriptor::Language(decoder) => decoder.row_log = row_log,
+        Descriptor::Int8(decoder) => decoder.row_log = row_log,
+        Descriptor::Int16(decoder) => decoder.row_log = row_log,
     }
     model
 }

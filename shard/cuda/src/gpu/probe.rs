@@ -34,7 +34,7 @@ pub struct Report {
     /// Version of the run-time compiler, or an error if it is missing or does not suit the driver.
     pub compiler: Result<(u32, u32), DeviceError>,
     /// Detected GPUs; empty if there is no driver.
-    pub cards: Vec<Result<GpuInfo, DeviceError>>,
+    pub gpus: Vec<Result<GpuInfo, DeviceError>>,
 }
 
 /// Probes the driver, the compiler and all GPUs.
@@ -50,7 +50,7 @@ pub fn report() -> Report {
     Report {
         driver,
         compiler,
-        cards: (0..count).map(gpu).collect(),
+        gpus: (0..count).map(gpu).collect(),
     }
 }
 
@@ -184,6 +184,6 @@ mod tests {
     #[test]
     fn probing_is_safe_on_any_machine() {
         let report = report();
-        assert!(report.driver.is_ok() || report.cards.is_empty());
+        assert!(report.driver.is_ok() || report.gpus.is_empty());
     }
 }

@@ -44,8 +44,8 @@ pub fn decoders() -> [DecoderToy; 2] {
 pub fn with_long_rows(mut model: IntegerModel) -> IntegerModel {
     match &mut model.descriptor {
         Descriptor::Encoder(d) => d.row_log = 10,
-        Descriptor::Decoder(d) => d.row_log = 10,
-        Descriptor::Language(d) => d.row_log = 10,
+        Descriptor::Int8(d) => d.row_log = 10,
+        Descriptor::Int16(d) => d.row_log = 10,
     }
     model
 }

@@ -324,7 +324,7 @@ fn assert_hidden_weights_match_cpu<D: Device>(backend: &CudaBackend<D>, security
         hidden_weights: true,
         ..Int16Toy::default()
     });
-    if let Descriptor::Language(d) = &mut model.descriptor {
+    if let Descriptor::Int16(d) = &mut model.descriptor {
         // Rows must be long enough for the zero-knowledge masks (pads) of a short text.
         d.row_log = 14;
     }

@@ -139,7 +139,7 @@ pub fn model_with(shape: Int16Toy, features: &[LayerFeatures]) -> IntegerModel {
 }
 
 fn descriptor_mut(model: &mut IntegerModel) -> &mut Int16Model {
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         unreachable!("the toy is an int16 decoder");
     };
     descriptor
@@ -193,7 +193,7 @@ fn lean_layers_match_the_cpu() {
     let fine = sinks.clone();
     sinks.fine_attention = false;
     let mut model = model_with(shape, &[LayerFeatures::default(), sinks, fine]);
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         unreachable!("the toy is an int16 decoder");
     };
     // A smaller shift puts some keys beyond the exponential table.

@@ -220,7 +220,7 @@ fn a_proof_from_gathered_weights_in_the_least_memory_is_the_cpus() {
     }
     let Some(host) = host() else { return };
     let mut toy = with_features(&Int16Toy::default());
-    if let Descriptor::Language(model) = &mut toy.descriptor {
+    if let Descriptor::Int16(model) = &mut toy.descriptor {
         model.row_log = 12;
         model.blowup_log = 1;
     }

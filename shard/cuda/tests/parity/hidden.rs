@@ -41,7 +41,7 @@ impl HiddenModel {
             biases: true,
             ..Int16Toy::default()
         });
-        if let Descriptor::Language(descriptor) = &mut model.descriptor {
+        if let Descriptor::Int16(descriptor) = &mut model.descriptor {
             descriptor.row_log = row_log;
         }
         let mut hidden = Self {

@@ -134,7 +134,7 @@ pub fn symbols_of_long_rows<D: Device>(backend: &CudaBackend<D>) {
 }
 
 pub fn set_code(descriptor: &mut Descriptor, row_log: u8, blowup_log: u8) {
-    let Descriptor::Language(model) = descriptor else {
+    let Descriptor::Int16(model) = descriptor else {
         unreachable!("the model is an int16 decoder")
     };
     model.row_log = row_log;

@@ -26,7 +26,7 @@ impl BlankJob {
         let model = RandomModel::int16(shape, 1).with_context(tokens + 1);
         let mut descriptor = model.descriptor().clone();
         let choice = choose(&descriptor, shape.layers as usize, group_count).unwrap();
-        let Descriptor::Language(model) = &mut descriptor else {
+        let Descriptor::Int16(model) = &mut descriptor else {
             unreachable!("the model is an int16 decoder")
         };
         model.row_log = choice.row_log;

@@ -509,7 +509,7 @@ fn large_vocabulary_model() -> IntegerModel {
         fraction: Some(24),
         ..Int16Toy::default()
     });
-    if let Descriptor::Language(descriptor) = &mut model.descriptor {
+    if let Descriptor::Int16(descriptor) = &mut model.descriptor {
         descriptor.row_log = 16;
         // The number of tiles along a matrix side is limited.
         descriptor.tile_k_log = 4;

@@ -49,7 +49,7 @@ fn eight_gpus_divide_memory_and_work_of_a_layer_of_llama_3_70b() {
         (segments[1], gpus)
     };
     let (single, single_gpu) = count_on(1, usize::MAX);
-    assert!(single_gpu[0].card_bytes > 2 * BUDGET);
+    assert!(single_gpu[0].gpu_bytes > 2 * BUDGET);
     let count = 8;
     let (total, gpus) = count_on(count, BUDGET);
     let max_per_gpu = |counter: fn(&Counts) -> usize| {
@@ -58,13 +58,13 @@ fn eight_gpus_divide_memory_and_work_of_a_layer_of_llama_3_70b() {
             .max()
             .unwrap()
     };
-    let peak_bytes = gpus.iter().map(|gpu| gpu.card_bytes).max().unwrap();
+    let peak_bytes = gpus.iter().map(|gpu| gpu.gpu_bytes).max().unwrap();
     // Expresses a GPU's count in tenths of an equal share of the single-GPU count.
     let tenths = |per_gpu: usize, single_total: usize| 10 * per_gpu * count / single_total;
     // Memory is divided less well than work, because a range check takes 24 bytes on one GPU, and
     // 56 in a split segment.
     assert!(
-        tenths(peak_bytes, single_gpu[0].card_bytes) < 16,
+        tenths(peak_bytes, single_gpu[0].gpu_bytes) < 16,
         "{peak_bytes} bytes"
     );
     assert!(

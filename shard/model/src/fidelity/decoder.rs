@@ -92,7 +92,7 @@ pub fn compare_decoder(
     let mut totals = DecoderTotals::default();
     let texts: Vec<&Vec<u32>> = sequences.iter().filter(|ids| ids.len() > 1).collect();
     match model.descriptor {
-        Descriptor::Language(_) => totals.add_int16_texts(graph, model, logit_fraction, &texts)?,
+        Descriptor::Int16(_) => totals.add_int16_texts(graph, model, logit_fraction, &texts)?,
         _ => texts
             .iter()
             .try_for_each(|ids| totals.add_int8_text(graph, model, logit_fraction, ids))?,

@@ -97,10 +97,8 @@ impl<'d> BatchGenerator<'d> {
             Descriptor::Encoder(_) => {
                 return Err(InferError::Kind(descriptor.name().to_owned(), "a decoder"));
             }
-            Descriptor::Decoder(d) => Self::from_session(decoder::decode::Session::new(d, 0), None),
-            Descriptor::Language(d) => {
-                Self::from_session(int16::decode::Session::new(d, 0), Some(d))
-            }
+            Descriptor::Int8(d) => Self::from_session(decoder::decode::Session::new(d, 0), None),
+            Descriptor::Int16(d) => Self::from_session(int16::decode::Session::new(d, 0), Some(d)),
         };
         Ok(Self {
             token_bytes: kv_bytes_per_token(descriptor),

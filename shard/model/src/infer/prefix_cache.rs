@@ -22,8 +22,8 @@ pub type CacheScope = [u8; 32];
 pub fn kv_bytes_per_token(descriptor: &Descriptor) -> usize {
     let (layers, channels) = match descriptor {
         Descriptor::Encoder(_) => (0, 0),
-        Descriptor::Decoder(model) => (model.layers.len(), model.kv_heads * model.head_dim),
-        Descriptor::Language(model) => {
+        Descriptor::Int8(model) => (model.layers.len(), model.kv_heads * model.head_dim),
+        Descriptor::Int16(model) => {
             let layers = model.layers.iter().filter(|layer| layer.has_attention());
             (layers.count(), model.kv_heads * model.head_dim)
         }

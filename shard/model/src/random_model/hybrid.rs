@@ -38,7 +38,7 @@ impl RandomModel {
     pub fn with_mixer(mut self, mixer: Mixer, heads: DeltaHeads) -> Result<Self, SectionError> {
         self.descriptor
             .set_sections(&Sections::default().with_one_witness())?;
-        if let Descriptor::Language(model) = &mut self.descriptor {
+        if let Descriptor::Int16(model) = &mut self.descriptor {
             fit_tiles_to_delta(model, heads, &QuantiseOptions::default());
             let slices = |layer| [first_slice(layer, mixer, heads), second_slice(model, layer)];
             model.layers = model.layers.iter().flat_map(slices).collect();

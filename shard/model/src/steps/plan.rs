@@ -164,7 +164,7 @@ fn checked_dimensions(
     }
     let mut dimensions = int16::initial_descriptor(config, options);
     dimensions.head.norm.eps = NORM_EPS_MIN;
-    Checker::new(&Descriptor::Language(dimensions.clone()))?;
+    Checker::new(&Descriptor::Int16(dimensions.clone()))?;
     Ok(dimensions)
 }
 
@@ -236,7 +236,7 @@ impl Plan {
         quantise::validate_options(options)?;
         int16::check_supported(&config)?;
         let dimensions = checked_dimensions(&config, options)?;
-        let layout = Descriptor::Language(dimensions.clone());
+        let layout = Descriptor::Int16(dimensions.clone());
         let texts = Texts::from_folder(folder)?;
         let window = CALIBRATION_SEQUENCE_TOKENS.min(config.positions);
         let mut calibration =
@@ -387,7 +387,7 @@ impl Plan {
         self.slice_weights = Some(max_weights);
         let mut sections = self.layout.sections();
         self.dimensions = checked_dimensions(&self.config, &self.options)?;
-        self.layout = Descriptor::Language(self.dimensions.clone());
+        self.layout = Descriptor::Int16(self.dimensions.clone());
         if sections == Sections::default() {
             return Ok(self.with_new_digest());
         }
@@ -688,7 +688,7 @@ impl Plan {
         }
         let report = format!("{report:#}").into_bytes();
         Ok(AssembleOutput {
-            descriptor: Descriptor::Language(model),
+            descriptor: Descriptor::Int16(model),
             fidelity,
             report,
         })

@@ -378,7 +378,7 @@ impl Plan {
             }
             writer
                 .0
-                .extend(encode(&Descriptor::Language(description.model)));
+                .extend(encode(&Descriptor::Int16(description.model)));
         })
     }
 
@@ -392,7 +392,7 @@ impl Plan {
             let is_capped =
                 segment + 1 == self.segments() && proved_logit_cap(self.config()).is_some();
             let logit_cap = is_capped.then(|| reader.read_cap()).transpose()?;
-            let Ok(Descriptor::Language(model)) = decode(reader.0.rest()) else {
+            let Ok(Descriptor::Int16(model)) = decode(reader.0.rest()) else {
                 return Err("it does not describe a 16-bit decoder");
             };
             let expected = Int16Model {

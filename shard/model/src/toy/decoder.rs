@@ -124,7 +124,7 @@ pub fn decoder(toy: &DecoderToy) -> IntegerModel {
         .collect();
     let weights = random_weights(&mut rng, &descriptor);
     IntegerModel {
-        descriptor: Descriptor::Decoder(descriptor),
+        descriptor: Descriptor::Int8(descriptor),
         weights,
     }
 }

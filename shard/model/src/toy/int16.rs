@@ -172,7 +172,7 @@ pub(super) fn build(toy: &Int16Toy, features: &[LayerFeatures]) -> IntegerModel 
     let head = &mut weights.segments[descriptor.layers.len() + 1].matrices[0];
     crate::suppress::clear_rows(head, &mut descriptor.head.bias, &suppressed);
     let mut model = IntegerModel {
-        descriptor: Descriptor::Language(descriptor),
+        descriptor: Descriptor::Int16(descriptor),
         weights,
     };
     crate::biases::hide(&mut model);

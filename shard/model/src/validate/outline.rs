@@ -39,11 +39,11 @@ pub fn for_default_registration(config: &ModelConfig) -> Result<Descriptor, Impo
     Ok(match config {
         ModelConfig::Encoder(config) => Descriptor::Encoder(encoder(config)),
         ModelConfig::Decoder(config) if int16::check_supported(config).is_ok() => {
-            Descriptor::Language(int16_model(config))
+            Descriptor::Int16(int16_model(config))
         }
         ModelConfig::Decoder(config) => {
             config.quantisable()?;
-            Descriptor::Decoder(int8_decoder(config))
+            Descriptor::Int8(int8_decoder(config))
         }
     })
 }

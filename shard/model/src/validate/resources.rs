@@ -293,8 +293,8 @@ pub(super) fn active_share(descriptor: &Descriptor) -> f64 {
 
 const fn bytes_per_weight(descriptor: &Descriptor) -> u64 {
     match descriptor {
-        Descriptor::Encoder(_) | Descriptor::Decoder(_) => 1,
-        Descriptor::Language(_) => 2,
+        Descriptor::Encoder(_) | Descriptor::Int8(_) => 1,
+        Descriptor::Int16(_) => 2,
     }
 }
 

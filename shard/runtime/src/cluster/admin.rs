@@ -14,9 +14,7 @@ use obelysk_net::models::ModelManifest;
 use obelysk_net::service::{Dialer, ServiceError, catalog};
 use obelysk_net::transport::quinn::Connection;
 use obelysk_net::transport::{CLOSE_DONE, FileSource, MemorySource, offer};
-use obelysk_protocol::wire::{
-    BlobRef, MAX_CONTROL_BYTES, Message, ModelEntry, ModelPublish, ModelsAfter,
-};
+use obelysk_wire::{BlobRef, MAX_CONTROL_BYTES, Message, ModelEntry, ModelPublish, ModelsAfter};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -153,7 +151,7 @@ fn note_limits(host: &dyn Host, model: &ModelFolder) {
         );
     }
     // Only registrations with hidden weights have an epoch.
-    if model.registered.epoch.is_some() {
+    if model.registered.has_hidden_weights() {
         host.note(
             "the model's hidden weights are sent to this cluster's coordinators, and each node \
              receives those of the segments that it works on",

@@ -8,7 +8,7 @@ use obelysk_net::identity::{send_request_within, unix_now};
 use obelysk_net::service::Dialer;
 use obelysk_net::transport::CLOSE_DONE;
 use obelysk_net::transport::quinn::Connection;
-use obelysk_protocol::wire::{Kept, KeptGet, MAX_CONTROL_BYTES, Message, PeersGet};
+use obelysk_wire::{Kept, KeptGet, MAX_CONTROL_BYTES, Message, PeersGet};
 
 use crate::host::Host;
 

@@ -319,7 +319,7 @@ pub fn open_model(
         Some(model) => model,
         None => resolve::open_with(host, home, name, options)?,
     };
-    if remote.is_none() || !matches!(model.registered.descriptor, Descriptor::Decoder(_)) {
+    if remote.is_none() || !matches!(model.registered.descriptor, Descriptor::Int8(_)) {
         return Ok(model);
     }
     require_local_weights(
@@ -445,7 +445,7 @@ pub fn fetched_folders(home: &HomeFolder, name: &str) -> Vec<PathBuf> {
 /// Returns whether a cluster's nodes can generate and score with a model. They prove others too.
 pub fn runs_on_stages(model: &ModelFolder) -> bool {
     // Only a registration with hidden weights has an epoch.
-    model.registered.descriptor.int16().is_some() && model.registered.epoch.is_none()
+    model.registered.descriptor.int16().is_some() && !model.registered.has_hidden_weights()
 }
 
 /// Decides where a model runs. Returns the cluster, or `None` for this machine. Fails, with a

@@ -12,7 +12,7 @@ use obelysk_net::CoordinatorAddress;
 use obelysk_net::identity::Id;
 use obelysk_net::service::{Dialer, jobs, supply};
 use obelysk_net::submit::{JobResult, Submitter, Update, submission_key, submit, submit_or_join};
-use obelysk_protocol::wire::Event;
+use obelysk_wire::Event;
 use std::path::Path;
 use std::time::Duration;
 

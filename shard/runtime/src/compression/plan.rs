@@ -14,7 +14,7 @@ use obelysk_protocol::transcript::{Blake2s, Digest};
 use obelysk_protocol::verifier::bytes::{Reader, put_count};
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use std::sync::Arc;
 
 /// The size of the largest gate proof, with a margin.

@@ -46,7 +46,7 @@ fn memory() -> CacheMemory {
 
 /// Decides whether a model's products may be spilled. Only hidden weights can have a hidden text.
 fn storage(model: &Registered, folder: &Path) -> Storage {
-    if model.epoch.is_some() {
+    if model.has_hidden_weights() {
         return Storage::Memory;
     }
     let budget = DiskBudget::for_model(folder);

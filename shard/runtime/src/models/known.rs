@@ -181,7 +181,7 @@ impl KnownModel {
 /// Converts a shipped registration, whose roots and parameters stay as they are.
 fn with_fine_attention(registration: &[u8]) -> Result<Vec<u8>, Error> {
     let mut model = Registered::read(registration).map_err(std::io::Error::other)?;
-    if let Descriptor::Language(decoder) = &mut model.descriptor {
+    if let Descriptor::Int16(decoder) = &mut model.descriptor {
         decoder.set_fine_attention(true);
     }
     Ok(model.write())

@@ -83,7 +83,7 @@ impl ModelFolder {
     ) -> Result<LoadedModel<S, B>, ModelFolderError> {
         self.check_suite::<S>()?;
         // Only a registration with hidden weights has an epoch.
-        if self.registered.epoch.is_some() {
+        if self.registered.has_hidden_weights() {
             hidden::check_folder(&self.path, &self.registered)
                 .map_err(|e| ModelFolderError::Hidden(e.to_string()))?;
         }
@@ -156,7 +156,9 @@ impl ModelFolder {
         for group in groups.filter(is_missing) {
             tracing::info!(group, "rebuilding the tree of a group's weights");
             let rebuilt = match registered.suite() {
-                _ if registered.epoch.is_some() => hidden::rebuild_group(&cpu, self, model, group),
+                _ if registered.has_hidden_weights() => {
+                    hidden::rebuild_group(&cpu, self, model, group)
+                }
                 Poseidon252::ID => {
                     rebuild_group::<Poseidon252, _>(&cpu, model, registered, path, group)
                 }
@@ -199,7 +201,7 @@ mod tests {
     use crate::proving::hidden::{LINKED_FILE, PROOFS_FILE};
     use obelysk_model::store::segment_file;
     use obelysk_net::models::{COMMITTED_SUFFIX, COUNT_FILES, ModelFile, key_file};
-    use obelysk_protocol::wire::BlobRef;
+    use obelysk_wire::BlobRef;
 
     /// A manifest here is the list of a model's files that a cluster transfers. It is parsed by a
     /// crate that cannot depend on the weights or registration code, so the file names are defined

@@ -77,7 +77,7 @@ pub(crate) fn admit_with_circuits<S: HashSuite>(
     // Neither circuits nor security depend on an encoder's output, which is not known yet.
     let output = match &model.descriptor {
         Descriptor::Encoder(d) => vec![0; d.width as usize],
-        Descriptor::Decoder(_) | Descriptor::Language(_) => spec.input().output,
+        Descriptor::Int8(_) | Descriptor::Int16(_) => spec.input().output,
     };
     let input = PublicInput {
         output,

@@ -23,7 +23,7 @@ pub enum DeviceChoice {
     /// The GPUs with these indices: at least one, without duplicates.
     Cuda(Vec<usize>),
     /// All GPUs that the driver finds.
-    AllCards,
+    AllGpus,
 }
 
 impl FromStr for DeviceChoice {
@@ -32,7 +32,7 @@ impl FromStr for DeviceChoice {
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
             "cpu" => return Ok(Self::Cpu),
-            "cuda" | "cuda:all" => return Ok(Self::AllCards),
+            "cuda" | "cuda:all" => return Ok(Self::AllGpus),
             _ => {}
         }
         let indices = text.strip_prefix("cuda:").and_then(|all| {
@@ -60,7 +60,7 @@ impl DeviceChoice {
         let indices = match self {
             Self::Cpu => Vec::new(),
             Self::Cuda(indices) => indices.clone(),
-            Self::AllCards => (0..probe::gpus()?).collect(),
+            Self::AllGpus => (0..probe::gpus()?).collect(),
         };
         let budget = memory_budget();
         indices
@@ -75,7 +75,7 @@ impl DeviceChoice {
         match self {
             Self::Cpu => None,
             Self::Cuda(indices) => indices.first().copied(),
-            Self::AllCards => Some(0),
+            Self::AllGpus => Some(0),
         }
     }
 
@@ -85,7 +85,7 @@ impl DeviceChoice {
         match self {
             Self::Cpu => false,
             Self::Cuda(indices) => indices.contains(&index),
-            Self::AllCards => true,
+            Self::AllGpus => true,
         }
     }
 }
@@ -133,7 +133,7 @@ pub fn min_gpus_per_segment(
     requested: Option<u32>,
 ) -> Result<usize, Error> {
     // Only a registration with hidden weights has an epoch.
-    let has_hidden_weights = model.registered.epoch.is_some();
+    let has_hidden_weights = model.registered.has_hidden_weights();
     let count = gpus.len();
     match requested.map(|gpus| gpus as usize) {
         Some(requested) if requested > count.max(1) => {

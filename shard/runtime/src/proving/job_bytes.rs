@@ -489,8 +489,8 @@ impl Challenge {
 const fn value_bytes(descriptor: &Descriptor) -> usize {
     match descriptor {
         Descriptor::Encoder(_) => 2,
-        Descriptor::Decoder(_) => 3,
-        Descriptor::Language(_) => 4,
+        Descriptor::Int8(_) => 3,
+        Descriptor::Int16(_) => 4,
     }
 }
 

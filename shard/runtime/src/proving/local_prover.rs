@@ -160,7 +160,7 @@ pub(crate) fn load_split(
     split: usize,
 ) -> Result<Box<dyn Prover>, ModelFolderError> {
     // Only registrations with hidden weights have an epoch.
-    if model.registered.epoch.is_some() {
+    if model.registered.has_hidden_weights() {
         let weights = model.open_weights(weight_bytes(), &|_| ())?;
         return Ok(match gpus.into_iter().next() {
             Some(gpu) => Box::new(hidden::HiddenProver::new(

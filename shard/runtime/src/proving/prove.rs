@@ -143,7 +143,7 @@ pub(crate) fn attach_permit(
     spec: &mut JobSpec,
     hidden_text: Option<TextOpening>,
 ) -> Result<(), Error> {
-    if model.registered.epoch.is_some() {
+    if model.registered.has_hidden_weights() {
         spec.permit = Some(hidden::permit(model, spec, hidden_text)?);
     }
     Ok(())
@@ -156,7 +156,7 @@ pub fn check_hiding(
     hidden_parts: Option<HiddenParts>,
     is_sampled: bool,
 ) -> Result<(), RequestError> {
-    let has_hidden_weights = model.registered.epoch.is_some();
+    let has_hidden_weights = model.registered.has_hidden_weights();
     match hidden_parts {
         Some(_) if !has_hidden_weights => Err(RequestError::HideWithPublicWeights),
         Some(HiddenParts { prompt: true, .. }) if is_sampled => {

@@ -48,7 +48,7 @@ impl Attention {
         }
         let can_be_fine = Self::can_be_fine(descriptor);
         match descriptor {
-            Descriptor::Language(model) if can_be_fine => {
+            Descriptor::Int16(model) if can_be_fine => {
                 model.set_fine_attention(self == Self::Fine);
                 Ok(())
             }

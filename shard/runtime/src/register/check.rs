@@ -111,7 +111,7 @@ impl SourceKind {
 /// minimum security level.
 fn check_parameters(registered: &Registered) -> Check {
     const NAME: &str = "parameters";
-    if registered.epoch.is_some() {
+    if registered.has_hidden_weights() {
         return Check::new(
             NAME,
             Outcome::Failed,
@@ -629,8 +629,8 @@ fn same_function(claimed: &Descriptor, mut recomputed: Descriptor) -> bool {
     let name = claimed.name().to_owned();
     match &mut recomputed {
         Descriptor::Encoder(encoder) => encoder.name = name,
-        Descriptor::Decoder(decoder) => decoder.name = name,
-        Descriptor::Language(decoder) => {
+        Descriptor::Int8(decoder) => decoder.name = name,
+        Descriptor::Int16(decoder) => {
             decoder.name = name;
             decoder.head.fraction = decoder.head.fraction.filter(|_| {
                 claimed

@@ -48,8 +48,8 @@ pub fn forecast(
     let mut outline = with_all_layers(outline, config, recipe)?;
     match &mut outline {
         Descriptor::Encoder(model) => model.blowup_log = CHAIN_RATE,
-        Descriptor::Decoder(model) => model.blowup_log = CHAIN_RATE,
-        Descriptor::Language(model) => {
+        Descriptor::Int8(model) => model.blowup_log = CHAIN_RATE,
+        Descriptor::Int16(model) => {
             Precision::apply_to_outline(options.precision.or(recipe.precision), model)
         }
     }
@@ -77,10 +77,10 @@ pub fn with_all_layers(
     }
     match &mut outline {
         Descriptor::Encoder(model) => repeat(&mut model.layers, count),
-        Descriptor::Decoder(model) => repeat(&mut model.layers, count),
-        Descriptor::Language(model) => repeat(&mut model.layers, count),
+        Descriptor::Int8(model) => repeat(&mut model.layers, count),
+        Descriptor::Int16(model) => repeat(&mut model.layers, count),
     }
-    if let (Descriptor::Language(model), ModelConfig::Decoder(config)) = (&mut outline, config) {
+    if let (Descriptor::Int16(model), ModelConfig::Decoder(config)) = (&mut outline, config) {
         add_logit_cap(model, config);
     }
     Ok(outline)

@@ -352,8 +352,8 @@ impl<'a> CodeFields<'a> {
     fn of(descriptor: &'a mut Descriptor) -> Self {
         let (row_log, blowup_log) = match descriptor {
             Descriptor::Encoder(model) => (&mut model.row_log, &mut model.blowup_log),
-            Descriptor::Decoder(model) => (&mut model.row_log, &mut model.blowup_log),
-            Descriptor::Language(model) => (&mut model.row_log, &mut model.blowup_log),
+            Descriptor::Int8(model) => (&mut model.row_log, &mut model.blowup_log),
+            Descriptor::Int16(model) => (&mut model.row_log, &mut model.blowup_log),
         };
         Self {
             row_log,

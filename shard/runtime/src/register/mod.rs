@@ -382,7 +382,7 @@ pub fn renew(
     old: &ModelFolder,
     link_path: &Path,
 ) -> Result<ModelFolder, Error> {
-    if old.registered.epoch.is_none() {
+    if !old.registered.has_hidden_weights() {
         return Err(RegistrationError::NotHidden.into());
     }
     if home.model(name)? != old.path {

@@ -50,8 +50,8 @@ impl Weights {
     pub(crate) const fn of(descriptor: &Descriptor) -> Option<Self> {
         match descriptor {
             Descriptor::Encoder(_) => None,
-            Descriptor::Decoder(_) => Some(Self::Int8),
-            Descriptor::Language(_) => Some(Self::Int16),
+            Descriptor::Int8(_) => Some(Self::Int8),
+            Descriptor::Int16(_) => Some(Self::Int16),
         }
     }
 }

@@ -61,7 +61,7 @@ pub fn recompute(
     } else {
         let request = QuantiseRequest {
             blowup_log: quantised_rate,
-            weights: matches!(descriptor, Descriptor::Decoder(_)).then_some(Weights::Int8),
+            weights: matches!(descriptor, Descriptor::Int8(_)).then_some(Weights::Int8),
             commit_options: commit_options.while_quantising(layout.trees()),
             trees: layout.trees(),
             test_text: Some(test_text),

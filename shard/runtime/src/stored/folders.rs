@@ -40,7 +40,7 @@ pub(crate) fn find(
     }
     let base = home.open(model).ok()?;
     // Hidden weights are masked at random, so no recipe gives an id twice.
-    if pinned.matches(&base) || base.registered.epoch.is_some() {
+    if pinned.matches(&base) || base.registered.has_hidden_weights() {
         return None;
     }
     let is_local = home.model(model).is_ok_and(|folder| folder == base.path);

@@ -27,7 +27,7 @@ impl JobMode {
     pub fn smallest_on_nodes(model: &Registered) -> Self {
         // Only registrations with hidden weights have an epoch. Without layer groups, nodes cannot
         // prove their aggregated opening.
-        if model.epoch.is_some() && !model.is_grouped() {
+        if model.has_hidden_weights() && !model.is_grouped() {
             Self(Mode::Forked)
         } else {
             Self(Mode::Aggregated)
@@ -70,7 +70,7 @@ impl fmt::Debug for JobMode {
 pub fn smallest_proof_bytes(model: &Registered, default_bytes: u64) -> u64 {
     // The aggregated opening about halves a proof. Shared trees have it by default, and hidden
     // weights cannot use it with separate trees.
-    if model.is_joint() || model.epoch.is_some() {
+    if model.is_joint() || model.has_hidden_weights() {
         default_bytes
     } else {
         default_bytes / 2
@@ -80,7 +80,7 @@ pub fn smallest_proof_bytes(model: &Registered, default_bytes: u64) -> u64 {
 /// Refuses hidden weights with one opening of all segments. Call this
 /// before a proof on nodes is counted.
 pub fn check_nodes_can_prove(registered: &Registered, mode: Mode) -> Result<(), RequestError> {
-    if registered.epoch.is_some() && !registered.opens_each(mode) && !registered.is_grouped() {
+    if registered.has_hidden_weights() && !registered.opens_each(mode) && !registered.is_grouped() {
         return Err(RequestError::AggregatedHidden);
     }
     Ok(())

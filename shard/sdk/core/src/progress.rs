@@ -1,7 +1,7 @@
 //! Delivers the progress of long operations to the caller's callback.
 
-use obelysk_protocol::wire;
 use obelysk_runtime::host::{Host, Stage};
+use obelysk_wire as wire;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

@@ -8,7 +8,7 @@ use obelysk_net::CoordinatorAddress;
 use obelysk_net::transport::quinn::Connection;
 use obelysk_net::transport::{MemorySource, PartialBlobs, Transport, connect, fetch_part, offer};
 use obelysk_netem::{Faults, TcpRelay, UdpRelay};
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;

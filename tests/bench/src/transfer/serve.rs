@@ -11,7 +11,7 @@ use obelysk_net::transport::{
     Accepted, Fingerprint, Listener, MemorySource, PartialBlobs, ServerTls, Transport,
     answer_fetch, answer_offer, raise_limits_for_member, read_message, write_message,
 };
-use obelysk_protocol::wire::{BlobRef, BlobStored, Message};
+use obelysk_wire::{BlobRef, BlobStored, Message};
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;

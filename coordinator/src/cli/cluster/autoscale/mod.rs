@@ -15,7 +15,7 @@ use obelysk_coordinator::core::autoscale::{
 };
 use obelysk_net::identity::{FolderLock, TokenId};
 use obelysk_net::service::supply::{self, AutoscalerReport, Overview};
-use obelysk_protocol::wire::{Message, NodeDrain, NodeState, TokenRevoke, WorkerEntry};
+use obelysk_wire::{Message, NodeDrain, NodeState, TokenRevoke, WorkerEntry};
 use provider::Provider;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

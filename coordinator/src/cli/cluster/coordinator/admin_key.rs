@@ -143,7 +143,7 @@ fn update_admin_addresses(
             .into_iter()
             .filter(|address| !own_addresses.contains(address)),
     );
-    addresses.truncate(obelysk_protocol::wire::MAX_ADDRESSES);
+    addresses.truncate(obelysk_wire::MAX_ADDRESSES);
     if addresses != credential.addresses {
         credential.addresses = addresses;
         write_private(file, credential.to_text()?.as_bytes())?;

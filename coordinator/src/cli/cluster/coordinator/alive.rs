@@ -9,7 +9,7 @@ use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use obelysk_coordinator_server::STANDALONE_REFUSAL;
-use obelysk_protocol::wire::{Message, NodesAfter};
+use obelysk_wire::{Message, NodesAfter};
 
 /// Runs `coordinator alive`.
 pub fn run(

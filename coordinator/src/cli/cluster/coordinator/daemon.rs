@@ -25,9 +25,9 @@ use obelysk_coordinator::{
 use obelysk_coordinator::{Destination as _, onchain::Submitter};
 use obelysk_net::identity::write_private;
 use obelysk_node::calibration;
-use obelysk_protocol::wire::{Message, PeerAdd};
 use obelysk_runtime::cluster::blocking::Runtime;
 use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_wire::{Message, PeerAdd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;

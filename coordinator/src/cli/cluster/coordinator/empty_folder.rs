@@ -9,7 +9,7 @@ use obelysk_net::CoordinatorAddress;
 use obelysk_net::error::TransportError;
 use obelysk_net::identity::probe;
 use obelysk_net::transport::Fingerprint;
-use obelysk_protocol::wire::PeerState;
+use obelysk_wire::PeerState;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;

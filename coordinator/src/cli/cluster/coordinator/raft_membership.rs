@@ -11,7 +11,7 @@ use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, hex};
 use obelysk_coordinator_server::overview::{Request, Storage};
 use obelysk_net::identity::unix_now;
-use obelysk_protocol::wire::{KeptGet, Message, PeerLead, PeerRemove, Peers, PeersGet};
+use obelysk_wire::{KeptGet, Message, PeerLead, PeerRemove, Peers, PeersGet};
 use std::collections::BTreeMap;
 
 /// Runs `coordinator members`.

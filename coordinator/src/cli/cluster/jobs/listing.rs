@@ -5,8 +5,8 @@ use crate::cli::cluster::monitor::observe::{
     strip_control_chars,
 };
 use crate::cli::common::output::{Out, format_size, table};
-use obelysk_protocol::wire::JobEntry;
 use obelysk_sdk::{JobKind, JobState, JobStatus};
+use obelysk_wire::JobEntry;
 use serde_json::{Value, json};
 
 /// Number of finished jobs that are listed without `--all`.

@@ -16,7 +16,7 @@ use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use args::JobCommand;
 use listing::ListedJob;
-use obelysk_protocol::wire::JobEntry;
+use obelysk_wire::JobEntry;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

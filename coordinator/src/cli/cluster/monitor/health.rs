@@ -10,7 +10,7 @@ use obelysk_coordinator_server::overview::{
 };
 use obelysk_net::identity::unix_now;
 use obelysk_net::service::supply::Obstacle;
-use obelysk_protocol::wire::{JobEntry, JobState, NodeState, Status};
+use obelysk_wire::{JobEntry, JobState, NodeState, Status};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -333,7 +333,7 @@ fn job_problems(status: &Status, jobs: &[JobEntry]) -> Vec<String> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use obelysk_protocol::wire::BlobRef;
+    use obelysk_wire::BlobRef;
 
     pub fn quiet_status() -> Status {
         Status {

@@ -19,8 +19,8 @@ use obelysk_coordinator_server::{
 };
 use obelysk_net::engine::WorkKind;
 use obelysk_net::identity::Id;
-use obelysk_protocol::wire::{ItemEntry, ItemPhase, JobEntry, LogEntry, MAX_PAGE};
 use obelysk_sdk::{JobKind, JobStatus};
+use obelysk_wire::{ItemEntry, ItemPhase, JobEntry, LogEntry, MAX_PAGE};
 use serde_json::json;
 use std::time::Duration;
 
@@ -344,7 +344,7 @@ fn format_event(event: &LogEntry) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use obelysk_protocol::wire::{BlobRef, JobState};
+    use obelysk_wire::{BlobRef, JobState};
 
     #[test]
     fn a_job_with_layer_groups_is_shown_without_open_items() {

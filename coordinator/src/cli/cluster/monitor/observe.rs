@@ -8,7 +8,7 @@ use obelysk_coordinator_server::is_cancellation;
 use obelysk_coordinator_server::overview::Overview;
 use obelysk_net::engine::WorkKind;
 use obelysk_net::identity::Id;
-use obelysk_protocol::wire::{
+use obelysk_wire::{
     ItemEntry, ItemPhase, JobEntry, JobItemsGet, JobLog, JobLogAfter, JobState, JobsAfter,
     LogEntry, Message, NodeState, Status, StatusGet, WorkerEntry, WorkersAfter,
 };

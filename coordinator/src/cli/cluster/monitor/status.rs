@@ -11,7 +11,7 @@ use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size, hex, plural};
 use obelysk_coordinator_server::overview::Request;
 use obelysk_net::engine::WorkKind;
-use obelysk_protocol::wire::{ItemPhase, NodeState, Status};
+use obelysk_wire::{ItemPhase, NodeState, Status};
 
 /// Runs `status`.
 pub fn run(out: &Out, home: &Home, args: &StatusArgs) -> Result<(), Failure> {

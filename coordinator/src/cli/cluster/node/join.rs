@@ -121,7 +121,7 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
     // that cannot produce it.
     for model in models
         .iter()
-        .filter(|model| model.registered.epoch.is_some())
+        .filter(|model| model.registered.has_hidden_weights())
     {
         hidden::check_folder(&model.path, &model.registered).code(Code::Input)?;
     }

@@ -9,7 +9,7 @@ use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use obelysk_net::identity::Id;
 use obelysk_net::service::supply::{self, NodeSupply, Problem};
-use obelysk_protocol::wire::{NodeEntry, NodeState};
+use obelysk_wire::{NodeEntry, NodeState};
 use serde_json::{Value, json};
 
 /// Runs `node list`.

@@ -86,7 +86,7 @@ impl<'a> Assessor<'a> {
             let mut audited = AuditedModel::default();
             audited.name = name_of(model);
             audited.is_decoder = model.registered.descriptor.generates();
-            audited.has_hidden_weights = model.registered.epoch.is_some();
+            audited.has_hidden_weights = model.registered.has_hidden_weights();
             audited.vocab = model.registered.descriptor.vocab();
             audited.max_pair_tokens = max_pair_tokens(&model.registered.descriptor);
             let end_tokens = files

@@ -67,7 +67,7 @@ pub fn run(out: &Out, home: &Home, args: &DemoArgs) -> Result<(), Failure> {
             home.sdk(out).register(source, name, &options)?
         }
     };
-    if model.registration().epoch.is_some() {
+    if model.registration().has_hidden_weights() {
         return Err(Failure::input(
             "this model's weights are hidden, so its proofs are counted: use `obelysk prove`",
         ));

@@ -474,7 +474,7 @@ impl<'a> Run<'a> {
         let file = LocalSource::open_if_unpacked(&self.reporter.step_out(), self.home, text)?;
         let folder = file.as_ref().map_or(Path::new(text), LocalSource::folder);
         // Only registrations with hidden weights have an epoch.
-        if model.registered.epoch.is_some() {
+        if model.registered.has_hidden_weights() {
             let name = &self.model.name;
             let remedy = format!("run it with --model {name}, or give these files another --name");
             return Err(Failure::input(format!(
@@ -662,7 +662,7 @@ impl<'a> Run<'a> {
     fn mode(&self) -> &'static str {
         let has_hidden_weights = self
             .open_model()
-            .is_ok_and(|model| model.registered.epoch.is_some());
+            .is_ok_and(|model| model.registered.has_hidden_weights());
         if has_hidden_weights {
             HIDDEN_MODE
         } else {

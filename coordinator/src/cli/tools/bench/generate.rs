@@ -124,8 +124,8 @@ fn measure(
     let descriptor = model.descriptor();
     let vocab = match descriptor {
         Descriptor::Encoder(descriptor) => descriptor.vocab,
-        Descriptor::Decoder(descriptor) => descriptor.vocab,
-        Descriptor::Language(descriptor) => descriptor.vocab,
+        Descriptor::Int8(descriptor) => descriptor.vocab,
+        Descriptor::Int16(descriptor) => descriptor.vocab,
     };
     let mut batch = BatchGenerator::with_offload(descriptor, offload)?;
     for sequence_index in 0..sequences as u32 {

@@ -38,7 +38,7 @@ fn model(layers: &[LayerFeatures]) -> Descriptor {
     for (layer, features) in model.layers.iter_mut().zip(layers) {
         layer.features = features.clone();
     }
-    Descriptor::Language(model)
+    Descriptor::Int16(model)
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn inconsistent_slices_sinks_and_caps_are_rejected() {
     let public = |layers: &[LayerFeatures]| {
         let mut model = model(layers).int16().unwrap().clone();
         model.hidden_weights = false;
-        let mut descriptor = Descriptor::Language(model);
+        let mut descriptor = Descriptor::Int16(model);
         descriptor
             .set_sections(&Sections::default().with_one_witness())
             .unwrap();
@@ -177,7 +177,7 @@ fn dense_block_is_encoded_and_checked() {
             .unwrap()
             .clone();
         model.hidden_weights = false;
-        let mut descriptor = Descriptor::Language(model);
+        let mut descriptor = Descriptor::Int16(model);
         let sections = Sections::default().with_one_witness();
         descriptor.set_sections(&sections).unwrap();
         dimensions(descriptor.int16().unwrap())

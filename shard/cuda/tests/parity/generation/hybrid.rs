@@ -55,7 +55,7 @@ fn of_rules(rules: &[DeltaRule]) -> IntegerModel {
 /// Returns a delta slice whose scales are far too fine for its values, which therefore wrap around.
 pub fn wrapping() -> IntegerModel {
     let mut model = hybrid(1);
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         unreachable!("the toy is an int16 decoder");
     };
     let mut features = descriptor.layers[0].features.clone();

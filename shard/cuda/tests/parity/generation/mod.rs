@@ -97,7 +97,7 @@ fn make_extreme(mut model: IntegerModel) -> IntegerModel {
         }
         *matrix = Matrix::from_int16(&matrix.name, matrix.inputs, matrix.outputs, &weights);
     }
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         unreachable!("the toy is an int16 decoder");
     };
     descriptor.stream_log = 29;

@@ -55,7 +55,7 @@ fn assert_warns(features: &LayerFeatures, change: fn(&mut Int16Layer), expected:
     let gpus = [unchecked(host)];
     for path in ["batch", "slices", "stage", "witness"] {
         let mut model = toy::int16_with_features(&llama(), std::slice::from_ref(features));
-        let Descriptor::Language(descriptor) = &mut model.descriptor else {
+        let Descriptor::Int16(descriptor) = &mut model.descriptor else {
             unreachable!("the toy is an int16 decoder");
         };
         // A warning is given once for each name.
@@ -119,7 +119,7 @@ fn assert_warns(features: &LayerFeatures, change: fn(&mut Int16Layer), expected:
 fn assert_recurrence_warns() {
     let Some(host) = devices::host() else { return };
     let mut model = wrapping();
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         unreachable!("the toy is an int16 decoder");
     };
     descriptor.name = "overflows-hybrid".to_owned();
@@ -137,7 +137,7 @@ fn assert_recurrence_warns() {
 fn a_wraparound_marks_no_other_sequence_of_its_pass() {
     let Some(host) = devices::host() else { return };
     let mut model = toy::int16(&llama());
-    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+    let Descriptor::Int16(descriptor) = &mut model.descriptor else {
         unreachable!("the toy is an int16 decoder");
     };
     // With a bias near the stream's limit, the wraparound depends on the token.

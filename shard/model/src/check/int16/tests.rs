@@ -42,7 +42,7 @@ fn toy_models_pass_the_check() {
 type Mutation = fn(&mut IntegerModel);
 
 fn first_layer(m: &mut IntegerModel) -> &mut Int16Layer {
-    let Descriptor::Language(d) = &mut m.descriptor else {
+    let Descriptor::Int16(d) = &mut m.descriptor else {
         panic!("not an int16 decoder")
     };
     &mut d.layers[0]
@@ -103,7 +103,7 @@ fn each_violation_is_rejected_and_names_its_tensor() {
 #[test]
 fn pair_that_exceeds_16_bits_when_rotated_is_rejected() {
     let mut m = toy::int16(&Int16Toy::default());
-    let Descriptor::Language(d) = &m.descriptor else {
+    let Descriptor::Int16(d) = &m.descriptor else {
         panic!("not an int16 decoder")
     };
     let channels = [0, d.head_dim as usize / 2].map(|c| {

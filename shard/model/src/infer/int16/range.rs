@@ -225,7 +225,7 @@ mod tests {
         for generates in [false, true] {
             let toy = Int16Toy::default();
             let mut model = toy::int16_with_features(&toy, std::slice::from_ref(features));
-            let Descriptor::Language(descriptor) = &mut model.descriptor else {
+            let Descriptor::Int16(descriptor) = &mut model.descriptor else {
                 panic!("not an int16 decoder")
             };
             let name = blake3::hash(format!("{generates} {expected:?} {features:?}").as_bytes())

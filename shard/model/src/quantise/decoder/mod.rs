@@ -66,7 +66,7 @@ pub fn quantise_int8(
         let shift = stream_scale_log - fraction;
         if (1..=SHIFT_MAX).contains(&shift) {
             partial.finish(graph, fraction, shift as u8);
-            let descriptor = Descriptor::Decoder(partial.descriptor);
+            let descriptor = Descriptor::Int8(partial.descriptor);
             let weights = Weights {
                 segments: partial.segments,
             };

@@ -105,12 +105,12 @@ fn to_turns(radians: &[f64]) -> Vec<u64> {
 
 /// Selects format 3, which layer features need. Hidden weights have one witness already.
 fn with_one_witness(model: Int16Model) -> Int16Model {
-    let mut descriptor = Descriptor::Language(model.clone());
+    let mut descriptor = Descriptor::Int16(model.clone());
     match (
         descriptor.set_sections(&Sections::default().with_one_witness()),
         descriptor,
     ) {
-        (Ok(()), Descriptor::Language(with_section)) => with_section,
+        (Ok(()), Descriptor::Int16(with_section)) => with_section,
         _ => model,
     }
 }

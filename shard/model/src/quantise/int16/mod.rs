@@ -190,7 +190,7 @@ pub fn quantise_int16(
         fraction: head.fraction,
     });
     let mut model = IntegerModel {
-        descriptor: Descriptor::Language(descriptor),
+        descriptor: Descriptor::Int16(descriptor),
         weights: Weights { segments },
     };
     biases::hide(&mut model);

@@ -336,7 +336,7 @@ pub(crate) fn write_keys(folder: &Path, registered: &Registered) -> Result<(), H
             .map(|segment| folder.join(key_file(segment)))
     };
     let secret_path = folder.join(SECRET_FILE);
-    if registered.epoch.is_none()
+    if !registered.has_hidden_weights()
         || (!secret_path.exists() && paths().all(|path| read_key(&path).is_ok()))
     {
         return Ok(());

@@ -7,7 +7,7 @@ use crate::host::{Host, Stage};
 use obelysk_model::fetch::remote::{PinnedCheckpoint, RemoteError};
 use obelysk_net::service::task_jobs::{Input, Outcome, Request, Response, Step};
 use obelysk_net::service::tasks::{self, Blob};
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 

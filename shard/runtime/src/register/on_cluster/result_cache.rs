@@ -9,7 +9,7 @@ use crate::register::purpose::Purpose;
 use crate::register::{Attention, RegisterOptions, Trees};
 use obelysk_files::Access;
 use obelysk_model::fetch::remote::PinnedCheckpoint;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 

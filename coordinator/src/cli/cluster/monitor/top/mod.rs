@@ -23,7 +23,7 @@ use obelysk_endpoint::dashboard;
 use obelysk_net::identity::Id;
 use obelysk_net::service::jobs::JobStatus;
 use obelysk_net::service::placement::{self, Share};
-use obelysk_protocol::wire::{ItemEntry, JobEntry, JobState, Status, WorkerEntry};
+use obelysk_wire::{ItemEntry, JobEntry, JobState, Status, WorkerEntry};
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use serde_json::{Value, json};
 use std::io::IsTerminal as _;

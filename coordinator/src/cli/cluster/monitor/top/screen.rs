@@ -10,7 +10,7 @@ use crate::cli::cluster::monitor::observe::{
 use crate::cli::cluster::monitor::status::format_counts;
 use crate::cli::common::output::format_size;
 use obelysk_net::engine::WorkKind;
-use obelysk_protocol::wire::{ItemEntry, ItemPhase, JobEntry, JobState, NodeState, WorkerEntry};
+use obelysk_wire::{ItemEntry, ItemPhase, JobEntry, JobState, NodeState, WorkerEntry};
 use ratatui::backend::TestBackend;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
@@ -355,7 +355,7 @@ mod tests {
     use super::*;
     use crate::cli::cluster::monitor::health::Health;
     use crate::cli::cluster::monitor::health::tests::{overview, quiet_status};
-    use obelysk_protocol::wire::{BlobRef, Status};
+    use obelysk_wire::{BlobRef, Status};
     use std::time::{Duration, Instant};
 
     fn status(accepted: u64) -> Status {

@@ -33,7 +33,7 @@ pub fn run(
     let mut reports = Vec::new();
     let mut opened = Vec::new();
     let spinner = out.spinner("checking the GPUs");
-    for info in machine.cards.iter().flatten() {
+    for info in machine.gpus.iter().flatten() {
         let mut report = GpuReport::new(info, machine.driver.as_ref().ok().copied());
         if requested.includes(info.ordinal) && is_usable(info, &gpu_checks) {
             let name = format!("cuda:{} compile", info.ordinal);

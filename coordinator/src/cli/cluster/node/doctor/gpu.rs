@@ -42,7 +42,7 @@ pub fn check_machine(requested: &DeviceChoice) -> Vec<Check> {
     };
     let checks = check_report(requested, &report).into_iter();
     let mut checks: Vec<Check> = checks.map(name_file).collect();
-    if (0..report.cards.len())
+    if (0..report.gpus.len())
         .filter(|&ordinal| requested.includes(ordinal))
         .count()
         > 1
@@ -97,7 +97,7 @@ fn check_report(requested: &DeviceChoice, report: &Report) -> Vec<Check> {
         .copied();
     checks.extend(
         report
-            .cards
+            .gpus
             .iter()
             .enumerate()
             .map(|(ordinal, gpu)| match gpu {
@@ -113,14 +113,14 @@ fn check_report(requested: &DeviceChoice, report: &Report) -> Vec<Check> {
         && report.driver.is_ok()
         && let Some(&missing) = ordinals
             .iter()
-            .find(|&&requested_ordinal| requested_ordinal >= report.cards.len())
+            .find(|&&requested_ordinal| requested_ordinal >= report.gpus.len())
     {
         checks.push(fail_or_warn(
             true,
             "device",
             &DeviceError::NoDevice {
                 wanted: missing,
-                found: report.cards.len(),
+                found: report.gpus.len(),
             },
         ));
     }
@@ -212,7 +212,7 @@ mod tests {
         let no_driver = Report {
             driver: Err(DeviceError::NoDriver),
             compiler: Err(DeviceError::NoCompiler),
-            cards: Vec::new(),
+            gpus: Vec::new(),
         };
         let line = |name: &str, outcome| (name.to_owned(), outcome);
         assert_eq!(
@@ -228,7 +228,7 @@ mod tests {
         let two_gpus = Report {
             driver: Ok(12_080),
             compiler: Err(DeviceError::NoCompiler),
-            cards: vec![gpu(0, 90), gpu(1, 61)],
+            gpus: vec![gpu(0, 90), gpu(1, 61)],
         };
         let gpu_lines = |second| vec![line("cuda:0", Outcome::Passed), line("cuda:1", second)];
         let expected = |nvrtc, second| {
@@ -245,7 +245,7 @@ mod tests {
         for choice in [
             DeviceChoice::Cuda(vec![1]),
             DeviceChoice::Cuda(vec![0, 1]),
-            DeviceChoice::AllCards,
+            DeviceChoice::AllGpus,
         ] {
             assert_eq!(
                 outcomes(&choice, &two_gpus),

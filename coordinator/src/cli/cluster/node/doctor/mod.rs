@@ -106,7 +106,7 @@ pub fn run(out: &Out, home: &Home, args: &DoctorArgs) -> Result<(), Failure> {
     config.device = args.device.clone().unwrap_or(config.device);
     // By default a node needs no GPU, so only `--full` fails for the lack of one.
     let device = match config.device()? {
-        None if args.full => DeviceChoice::AllCards,
+        None if args.full => DeviceChoice::AllGpus,
         device => device.unwrap_or_default(),
     };
     if args.full && device == DeviceChoice::Cpu {
@@ -247,7 +247,7 @@ pub fn has_gpu() -> bool {
     let report = probe::report();
     report.driver.is_ok()
         && report.compiler.is_ok()
-        && report.cards.first().is_some_and(Result::is_ok)
+        && report.gpus.first().is_some_and(Result::is_ok)
 }
 
 fn print_checks(out: &Out, checks: &[Check], report: Option<&Path>) -> Result<(), Failure> {

@@ -7,7 +7,7 @@ use obelysk_cuda::budget::{GpuPlan, ProvingWeights, waiting_witness_limit};
 use obelysk_cuda::estimate::{gather_time, upload_time};
 use obelysk_model::validate::internal::{WITNESS_MEMORY_SHARE, WITNESS_REPEATS};
 use obelysk_net::engine::WorkKind;
-use obelysk_protocol::wire::BlobRef;
+use obelysk_wire::BlobRef;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A proof reads its weights to commit, to prove, and to answer the queries.

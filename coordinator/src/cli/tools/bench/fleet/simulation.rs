@@ -15,7 +15,7 @@ use obelysk_coordinator::core::{
     Effect, Input, JobFailure, JobId, Needs, NodeId, Policy, State, Work,
 };
 use obelysk_net::engine::{Verdict, WorkKind};
-use obelysk_protocol::wire::{BlobRef, PERMILLE};
+use obelysk_wire::{BlobRef, PERMILLE};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 

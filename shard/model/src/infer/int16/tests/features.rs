@@ -54,7 +54,7 @@ fn models() -> Vec<IntegerModel> {
     let mut models: Vec<_> = sliced.into_iter().chain(toys.iter().map(model)).collect();
     // The first model has sinks, and the third every other feature of attention.
     for mut model in [models[0].clone(), models[2].clone()] {
-        if let Descriptor::Language(descriptor) = &mut model.descriptor {
+        if let Descriptor::Int16(descriptor) = &mut model.descriptor {
             descriptor.set_fine_attention(true);
         }
         models.insert(0, model);
@@ -148,7 +148,7 @@ fn inconsistent_features_are_errors() {
     for change in changes {
         let mut features = toy::all_features(&toy);
         let mut model = toy::int16_with_features(&toy, std::slice::from_ref(&features));
-        let Descriptor::Language(descriptor) = &mut model.descriptor else {
+        let Descriptor::Int16(descriptor) = &mut model.descriptor else {
             panic!("not an int16 decoder")
         };
         change(&mut features);

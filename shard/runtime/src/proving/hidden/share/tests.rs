@@ -25,7 +25,7 @@ fn hidden_registration() -> Registered {
         ..Int16Toy::default()
     })
     .descriptor;
-    if let Descriptor::Language(d) = &mut descriptor {
+    if let Descriptor::Int16(d) = &mut descriptor {
         d.row_log = 16;
     }
     let roots = vec![Some([3; 32]); SEGMENTS];
