@@ -7,8 +7,7 @@ use crate::proofs::{TestProver, decoder, encoder, shared_proof};
 use crate::toys::{SEQUENCE_LENGTHS, input, toys};
 use obelysk_chain::calldata::{OpenTreesCall, reassemble_trees};
 use obelysk_chain::calls::{
-    CallError, ContractCall, MAX_TRANSACTION, claim, invoke_felts, key, register, session_calls,
-    single_call, split,
+    ContractCall, MAX_TRANSACTION, claim, invoke_felts, register, session_calls, split,
 };
 use obelysk_chain::{Felt, Felts, Session, session};
 use obelysk_model::toy;
@@ -155,9 +154,6 @@ fn session_calls_contain_the_entire_proof() {
         let session_ids = [(1u8, SALT), (2, SALT), (1, SALT + 1)]
             .map(|(o, salt)| calls.name(Felt::from(o), Felt::from(salt)));
         assert!(session_ids[0] != session_ids[1] && session_ids[0] != session_ids[2]);
-        // A toy proof fits in a single call, which identifies the model by its registered key.
-        let single_call = single_call(&model, &proof, &proof_session).unwrap();
-        assert_eq!(single_call.calldata.first(), Some(&key(&calls.descriptor)));
         assert_eq!(register(&calls.descriptor).calldata[1..], calls.descriptor);
     }
 }
@@ -178,10 +174,6 @@ fn tree_larger_than_a_transaction_is_split_across_calls() {
             .any(|tree| tree.len() > MAX_TRANSACTION)
     );
     assert!(crate::forecast::check_forecast(&model, &proof));
-    assert!(matches!(
-        single_call(&model, &proof, &proof_session),
-        Err(CallError::Split(_))
-    ));
     let calls = session_calls(&model, &proof, &proof_session, Felt::from(SALT)).unwrap();
     let seed_and_state = [
         Felt::from_bytes_be(&proof_session.opened.1.0),

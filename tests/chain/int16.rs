@@ -6,7 +6,7 @@ use crate::forecast::check_forecast;
 use crate::programs::{SECURITY, greedy_shape, weightless_registration};
 use crate::proofs::{TestProver, checked_session};
 use crate::wide_toys::{SEQUENCE_LENGTHS, input, toys};
-use obelysk_chain::calls::{MAX_CARRIED, single_call, takes_second_encoding};
+use obelysk_chain::calls::{MAX_CARRIED, takes_second_encoding};
 use obelysk_chain::lists::{evaluations, lists};
 use obelysk_chain::program::{Entries, Public};
 use obelysk_chain::{Felt, Program, Shape, parse, programs, session_with};
@@ -105,12 +105,6 @@ fn int16_decoder_programs_agree_with_the_verifier() {
         .map(|e| e.places.len())
         .collect();
     assert_eq!(use_counts, [2; 4]);
-    assert!(
-        single_call(&model, &proof, &session)
-            .unwrap_err()
-            .to_string()
-            .contains("session")
-    );
     let model = model_with_layout(
         &toys()[1],
         RowLayout {

@@ -4,9 +4,7 @@
 use crate::forecast::check_forecast;
 use crate::proofs::TestProver;
 use crate::wide_toys::input;
-use obelysk_chain::calls::{
-    Limits, MAX_CARRIED, invoke_felts, session_calls_for, shape_of, single_call,
-};
+use obelysk_chain::calls::{Limits, MAX_CARRIED, invoke_felts, session_calls_for, shape_of};
 use obelysk_chain::joint::{JointLayout, Plan, Work};
 use obelysk_chain::lists::evaluations;
 use obelysk_chain::{Felt, parse, session};
@@ -84,8 +82,6 @@ fn sessions_agree_with_the_verifier() {
         assert!(value_rows().any(|rows| rows > MAX_PACKED_ROWS));
         assert!(value_rows().any(|rows| rows <= MAX_PACKED_ROWS));
         assert!(check_forecast(&model, &proof), "a tree is split");
-        let error = single_call(&model, &proof, &trace).unwrap_err();
-        assert!(error.to_string().contains("session"));
     }
 }
 

@@ -24,7 +24,7 @@ pub use super::whole_proof::calls::{
     CallError, SessionCalls, register, session_calls, session_calls_for,
     session_calls_with_division, session_calls_with_limit, shape_of,
 };
-pub use super::whole_proof::separate::{single_call, takes_second_encoding};
+pub use super::whole_proof::separate::takes_second_encoding;
 
 use super::Felt;
 

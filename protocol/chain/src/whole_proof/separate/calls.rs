@@ -1,21 +1,16 @@
 //! Builds the calls for a proof with separate trees.
 //!
 //! Its session is `open`, a `segment` call for each segment, `join` and `open_trees` calls for each
-//! opening, and `close`. A small proof also fits into a single call.
+//! opening, and `close`.
 
 use super::takes_second_encoding;
-use crate::calldata::OpeningData;
 use crate::calls::opening::{OpeningChunk, QueryState};
-use crate::calls::{
-    CallError, ContractCall, dequantize_bits, descriptor, key, matmul_dims, max_call_felts,
-    public_data, put_list, shape_of, split,
-};
+use crate::calls::{CallError, ContractCall, max_call_felts, put_list};
 use crate::felts::{HALVES, put_extension};
 use crate::interpret::RowTrace;
 use crate::lists::{Evaluation, evaluations};
-use crate::whole_proof::calls::statement::put_commitments;
 use crate::whole_proof::calls::{CallPrefix, evaluate_call};
-use crate::{Felt, OpeningTrace, Program, ProgramError, ReadError, Session, cost};
+use crate::{Felt, OpeningTrace, Program, ReadError, Session, cost};
 use obelysk_protocol::verifier::mode::MODE_SEQUENTIAL;
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_protocol::verifier::registered::Registered;
@@ -216,81 +211,4 @@ fn encode_reduced_claims(rows: &[RowTrace]) -> Vec<Felt> {
         put_extension(&values, &mut out);
     }
     out
-}
-
-/// Builds a single call that verifies the whole proof.
-///
-/// # Errors
-/// [`CallError`], usually because the call does not fit in a transaction or because the programs
-/// have detached lists or the model has joint trees. A session handles these cases.
-pub fn single_call(
-    model: &Registered,
-    proof: &Proof,
-    session: &Session,
-) -> Result<ContractCall, CallError> {
-    if model.is_joint() {
-        let reason =
-            "a proof with joint trees cannot be verified in one call: send it as a session";
-        return Err(ProgramError::Shape(reason.into()).into());
-    }
-    if !evaluations(&session.programs).is_empty() {
-        return Err(ProgramError::Shape(
-            "this model's parameter lists need separate calls, so the proof cannot be verified in \
-             one call: send it as a session"
-                .into(),
-        )
-        .into());
-    }
-    let descriptor = descriptor(model, &shape_of(&proof.header), &session.programs)?;
-    let opening_felts = |o: &OpeningData| [o.head.clone(), o.trees.concat()].concat();
-    let mut data = vec![Felt::from(proof.header.seed_nonce)];
-    put_list(&descriptor, &mut data);
-    put_commitments(&proof.header, &mut data);
-    for (i, segment) in session.segments.iter().enumerate() {
-        put_list(&session.programs[i].write()?, &mut data);
-        data.extend(&segment.data);
-        if session.joined.is_none() {
-            data.extend(
-                session
-                    .openings
-                    .get(i)
-                    .map(|o| opening_felts(&o.data))
-                    .unwrap_or_default(),
-            );
-        }
-    }
-    let joint = if session.joined.is_some() {
-        session
-            .openings
-            .first()
-            .map(|o| opening_felts(&o.data))
-            .unwrap_or_default()
-    } else {
-        Vec::new()
-    };
-    let to_felts = |v: &[u64]| v.iter().map(|&n| Felt::from(n)).collect::<Vec<_>>();
-    let mut calldata = vec![key(&descriptor)];
-    put_list(&public_data(&proof.header), &mut calldata);
-    let segment_count = session.programs.len() as u64;
-    // These are the arguments `circuit_depth` and `num_layers`; the latter excludes the first and
-    // last segments.
-    calldata.extend([
-        Felt::from(segment_count),
-        Felt::from(segment_count.saturating_sub(2)),
-    ]);
-    put_list(&to_felts(&matmul_dims(&session.programs)), &mut calldata);
-    put_list(
-        &to_felts(&dequantize_bits(&model.descriptor)),
-        &mut calldata,
-    );
-    put_list(&data, &mut calldata);
-    calldata.push(Felt::from(proof.header.mode));
-    put_list(&joint, &mut calldata);
-    let call = ContractCall {
-        entry: "verify_model_gkr_v3",
-        label: "the whole proof".to_owned(),
-        calldata,
-    };
-    split(std::slice::from_ref(&call))?;
-    Ok(call)
 }

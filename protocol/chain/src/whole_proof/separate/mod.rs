@@ -5,7 +5,6 @@ mod descriptor;
 mod session;
 
 pub(crate) use calls::separate_calls;
-pub use calls::single_call;
 pub use descriptor::takes_second_encoding;
 pub(crate) use descriptor::{
     descriptor_tag, keeps_whole_segments, separate_call_budget, separate_root_count,
