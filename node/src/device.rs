@@ -5,6 +5,8 @@
 //! identical result, unless `gpu_only` is set. A GPU that runs out of memory first drops the values
 //! cached from earlier items and retries the item once; it stays in use. A GPU that stops
 //! responding, or fails several items in a row, is marked as lost and not used again.
+//!
+//! An int8 decoder has no kernels, so its items run on the CPU, or are refused if `gpu_only` is set.
 
 #[cfg(test)]
 mod compression_tests;
@@ -48,38 +50,9 @@ pub(crate) enum DeviceEngine<S: HashSuite, D: Device = Gpu> {
 }
 
 impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
-    /// Creates an engine for these models, on `device` if there is one. With `gpu_only`, items that
-    /// fail on the GPU are not rerun on the CPU.
-    #[must_use]
-    #[cfg(test)]
-    pub(crate) fn new(
-        device: Option<D>,
-        gpu_only: bool,
-        folders: Vec<ModelFolder>,
-        weight_bytes: usize,
-    ) -> Self {
-        Self::with_limits(
-            device,
-            gpu_only,
-            folders,
-            CacheLimits::default().with_weight_bytes(weight_bytes),
-        )
-    }
-
-    /// Like [`Self::new`], with limits for all caches in host memory. Caches on a device are sized
-    /// from the device's memory.
-    #[must_use]
-    #[cfg(test)]
-    pub(crate) fn with_limits(
-        device: Option<D>,
-        gpu_only: bool,
-        folders: Vec<ModelFolder>,
-        limits: CacheLimits,
-    ) -> Self {
-        Self::on_backend(device.map(CudaBackend::new), gpu_only, folders, limits)
-    }
-
-    /// Like [`Self::with_limits`], on a backend that may be a group of GPUs.
+    /// Creates an engine for these models, on a GPU or a group of GPUs if there is a `backend`. With
+    /// `gpu_only`, items that fail there are not rerun on the CPU. `limits` applies to the caches in
+    /// host memory; those on a GPU are sized from its memory.
     #[must_use]
     pub(crate) fn on_backend(
         backend: Option<CudaBackend<D>>,
@@ -150,9 +123,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
             }
         }
     }
-}
 
-impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     /// Closes all open files of this segment.
     pub(crate) fn forget_segment(&self, model: &[u8; 32], segment: u32) {
         match self {
@@ -229,9 +200,18 @@ impl<S: HashSuite, D: Device> GpuEngine<S, D> {
         inputs: &[Vec<u8>],
         progress: &dyn Fn(u32),
     ) -> Result<WorkOutput, EngineError> {
+        // The GPU would refuse these items, and be marked as lost for all models after a few of them.
+        if self.gpu.is_int8_decoder(&request.model) {
+            return if self.gpu_only {
+                Err(EngineError::Model(DeviceError::Int8Decoder.to_string()))
+            } else {
+                self.cpu.run(request, inputs, progress)
+            };
+        }
         let reporter = MonotonicProgress::new(progress);
         if !self.is_lost() {
             let error = match self.run_on_gpu(request, inputs, &reporter) {
+                // Either the GPU or another node miscalculated, and only the CPU can tell which.
                 Ok(Err(EngineError::Disagrees(_) | EngineError::Internal(_))) => {
                     return self.repeat_on_cpu(request, inputs, &reporter);
                 }
@@ -453,12 +433,27 @@ pub(crate) mod tests {
         }
     }
 
-    fn engine<D: Device>(
-        device: Option<D>,
+    /// Returns an engine for these models on an emulated device, or else on the CPU.
+    pub(super) fn engine_for(
+        device: Option<Host>,
+        gpu_only: bool,
+        models: &[ModelFolder],
+    ) -> DeviceEngine<NodeSuite, Host> {
+        let limits = CacheLimits::default().with_weight_bytes(1 << 30);
+        DeviceEngine::on_backend(
+            device.map(CudaBackend::new),
+            gpu_only,
+            models.to_vec(),
+            limits,
+        )
+    }
+
+    fn engine(
+        device: Option<Host>,
         gpu_only: bool,
         model: &ModelFolder,
-    ) -> DeviceEngine<NodeSuite, D> {
-        DeviceEngine::new(device, gpu_only, vec![model.clone()], 1 << 30)
+    ) -> DeviceEngine<NodeSuite, Host> {
+        engine_for(device, gpu_only, std::slice::from_ref(model))
     }
 
     fn gpu_engine<D: Device>(engine: &DeviceEngine<NodeSuite, D>) -> &GpuEngine<NodeSuite, D> {
@@ -474,7 +469,7 @@ pub(crate) mod tests {
         let model =
             calibration::open_or_create(&temp_dir.path().join("calibration")).expect("made");
         let item = request(&model, WorkKind::Commit, 0);
-        let expected = engine::<Host>(None, false, &model)
+        let expected = engine(None, false, &model)
             .run(&item, &[], &|_| ())
             .expect("done")
             .blob;
@@ -526,7 +521,7 @@ pub(crate) mod tests {
             gpu_engine(&unresponsive_engine).is_lost() && unresponsive_engine.lost().is_some(),
             "an unresponsive GPU is lost after one failure"
         );
-        let cpu_engine = engine::<Host>(None, false, &model);
+        let cpu_engine = engine(None, false, &model);
         cpu_engine.adopt(model.clone());
         assert_eq!(cpu_engine.models(), [model.id]);
     }
@@ -596,7 +591,7 @@ pub(crate) mod tests {
         let Some(device) = emulated_device(temp_dir.path(), obelysk_cuda::source::text()) else {
             return;
         };
-        let cpu_engine = engine::<Host>(None, false, &model);
+        let cpu_engine = engine(None, false, &model);
         let hidden_state = cpu_engine
             .run(&request(&model, WorkKind::Forward, 0), &[], &|_| ())
             .expect("done")

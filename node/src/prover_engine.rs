@@ -31,6 +31,7 @@ use obelysk_model::validate::internal::ProofSize;
 use obelysk_net::engine::{Engine, EngineError, WorkOutput, WorkRequest};
 use obelysk_net::usage;
 use obelysk_protocol::circuit::PublicInput;
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_runtime::inference::products::attach_for_node;
 use obelysk_runtime::models::model_folder::ModelFolder;
@@ -222,6 +223,13 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         self.folders()
             .get(model)
             .is_some_and(|folder| folder.registered.has_hidden_weights())
+    }
+
+    /// Returns whether this engine has the model, and it is an int8 decoder.
+    pub(crate) fn is_int8_decoder(&self, model: &Digest) -> bool {
+        self.folders()
+            .get(model)
+            .is_some_and(|folder| matches!(folder.registered.descriptor, Descriptor::Int8(_)))
     }
 
     fn folders(&self) -> RwLockReadGuard<'_, BTreeMap<Digest, ModelFolder>> {

@@ -79,7 +79,6 @@ const DISPATCH_POINTS: &[(&str, usize)] = &[
     ("node/src/group_memory.rs", 1),
     ("protocol/src/verifier/groups/verify.rs", 1),
     ("protocol/src/verifier/size.rs", 1),
-    ("shard/cuda/src/full_check/proofs.rs", 1),
 ];
 
 /// Counts the lines that name a format, without comments, tests and imports.

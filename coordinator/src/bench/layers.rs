@@ -38,16 +38,15 @@ pub struct RandomLayers {
     /// Token counts to benchmark, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "1,8,64", value_parser = parse_text_length)]
     pub tokens: Vec<usize>,
-    /// Measure a continued proof that inherits this many of the tokens, or none with 0. Needs
-    /// `--weights int16`.
+    /// Measure a continued proof that inherits this many of the tokens, or none with 0.
     #[arg(long, value_name = "N")]
     pub inherited_tokens: Option<usize>,
     /// Precision of the attention weights, as for `model register`. A continued proof with fine ones
     /// can have 32,768 tokens [default: standard].
     #[arg(long, value_enum)]
     pub attention: Option<Attention>,
-    /// Give each layer this part of a hybrid such as Qwen3.5 in place of plain attention. Needs
-    /// `--weights int16`, and makes fine attention the default.
+    /// Give each layer this part of a hybrid such as Qwen3.5 in place of plain attention. It makes
+    /// fine attention the default.
     #[arg(long, value_enum)]
     pub hybrid: Option<HybridLayer>,
     /// The hybrid's delta rule, as key_heads,value_heads,head_dim.
@@ -57,7 +56,7 @@ pub struct RandomLayers {
     #[arg(long, value_delimiter = ',', default_value = "1", value_parser = clap::value_parser!(u32).range(1..=128))]
     pub layers: Vec<u32>,
     /// Precision of the weights.
-    #[arg(long, value_enum, default_value_t = Weights::Int8)]
+    #[arg(long, value_enum, default_value_t = Weights::Int16)]
     pub weights: Weights,
     /// Vocabulary size. The default is small, so that the layers dominate the measurement.
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(2..=1 << 20))]
@@ -105,7 +104,7 @@ impl RandomLayers {
         if let Some(inherited) = self.inherited_tokens {
             if matches!(self.weights, Weights::Int8) {
                 return Err(InvalidOptions::new(
-                    "only the proofs of int16 weights can be continued: add --weights int16",
+                    "only the proofs of int16 weights can be continued: remove --weights int8",
                 ));
             }
             if self.tokens.iter().any(|&tokens| tokens <= inherited) {
@@ -116,7 +115,7 @@ impl RandomLayers {
         }
         if self.hybrid.is_some() && matches!(self.weights, Weights::Int8) {
             return Err(InvalidOptions::new(
-                "a hybrid has no int8 form: add --weights int16",
+                "a hybrid has no int8 form: remove --weights int8",
             ));
         }
         let is_fine = self.attention() == Some(Attention::Fine);

@@ -339,7 +339,10 @@ fn a_benchmark_proves_only_the_tokens_that_it_does_not_inherit() {
     assert_eq!([&row["inherited_tokens"], &row["links"]], [70, 1]);
     assert!(row["proof_bytes"].as_u64() > Some(0));
     assert!(row["phases"][0]["fraction"].is_number(), "{row}");
-    assert_says(&bench("--tokens 80").expect(2), "add --weights int16");
+    assert_says(
+        &bench("--weights int8 --tokens 80").expect(2),
+        "remove --weights int8",
+    );
     assert_says(
         &bench("--weights int16 --tokens 70").expect(2),
         "must exceed",

@@ -1,7 +1,7 @@
 //! Proves the steps that compress a proof on emulated GPUs, sound and faulty.
 
 use super::DeviceEngine;
-use super::tests::emulated_device;
+use super::tests::{emulated_device, engine_for};
 use obelysk_cuda::source;
 use obelysk_gates_prover::{prove, workload};
 use obelysk_runtime::compression::GateTask;
@@ -18,7 +18,7 @@ fn a_step_has_the_same_bytes_on_a_sound_a_full_and_a_faulty_gpu() {
     let record = || workload::record(3, 5, 1);
     let expected = prove::<NodeSuite, _>(&NodeBackend::default(), record().unwrap()).unwrap();
     let prove_with = |device: Host, steps: usize| {
-        let engine = DeviceEngine::<NodeSuite, Host>::new(Some(device), false, Vec::new(), 1 << 30);
+        let engine = engine_for(Some(device), false, &[]);
         for _ in 0..steps {
             let proof = GateTask::new(&expected.key, &record).prove(&engine.encoder());
             assert!(proof.unwrap() == expected);

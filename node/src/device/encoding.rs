@@ -90,7 +90,7 @@ impl<S: HashSuite, D: Device> EncodingGpu for GpuEngine<S, D> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::emulated_device;
+    use super::super::tests::{emulated_device, engine_for};
     use super::*;
     use crate::calibration;
     use obelysk_model::IntegerModel;
@@ -193,8 +193,7 @@ mod tests {
             return;
         };
         for gpu_only in [false, true] {
-            let engine =
-                DeviceEngine::<NodeSuite, _>::new(Some(device.as_lost()), gpu_only, Vec::new(), 0);
+            let engine = engine_for(Some(device.as_lost()), gpu_only, &[]);
             // The second load finds the GPU already lost.
             for _ in 0..2 {
                 let outcome = rebuild(&engine.encoder(), &calibration::model());

@@ -33,7 +33,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::prover_engine::CacheLimits;
+    use crate::device::tests::engine_for;
     use obelysk_cuda::budget::ModelMemory;
     use obelysk_cuda::generation::Generator;
     use obelysk_model::WeightSource;
@@ -74,9 +74,7 @@ mod tests {
         // generation has asked for memory.
         let gathers = |budget: usize| {
             let device = Some(Host::counting().with_budget(budget));
-            let folders = vec![folder.clone()];
-            let engine: DeviceEngine<NodeSuite, _> =
-                DeviceEngine::with_limits(device, true, folders, CacheLimits::default());
+            let engine = engine_for(device, true, std::slice::from_ref(&folder));
             let gpu = engine.generation_gpus().remove(0).without_check();
             let generator = Arc::new(Generator::new(&[gpu], toy::int16_of(&model), 0..2).unwrap());
             let source: &dyn WeightSource = &model;

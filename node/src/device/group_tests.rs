@@ -1,11 +1,11 @@
 //! Tests a node that splits its segments across a group of emulated GPUs.
 
-use super::tests::emulated_device;
+use super::tests::{emulated_device, engine_for};
 use super::*;
 use obelysk_cuda::groups::form_group;
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::generate_batch;
-use obelysk_model::toy::{self, Int16Toy};
+use obelysk_model::toy::{self, DecoderToy, Int16Toy};
 use obelysk_net::engine::WorkKind;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -228,6 +228,41 @@ fn a_full_gpu_suggests_a_split_and_a_lost_member_loses_the_group() {
         assert!(!commit(&group).contains("--split"));
         assert_eq!(group.lost().is_some(), is_lost);
     }
+}
+
+#[test]
+fn an_int8_decoder_runs_on_the_cpu_and_leaves_the_gpu_in_use() {
+    let dir = tempfile::tempdir().unwrap();
+    let model = toy::decoder(&DecoderToy::default());
+    let groups = Groups::from_sizes([1 + model.descriptor.layer_count(), 1]).unwrap();
+    let registered = register_groups::<NodeSuite, _>(
+        &Simd::default(),
+        &model,
+        &groups,
+        SECURITY,
+        [7; 32],
+        dir.path(),
+        &|_| (),
+    );
+    let models = [save(&model, &registered.unwrap(), dir.path())];
+    let spec = JobSpec {
+        model: models[0].id,
+        mode: models[0].registered.default_mode() as u8,
+        ids: vec![1, 2, 3, 4],
+        sequences: vec![Sequence::greedy(3, 1)],
+        permit: None,
+    };
+    let commit = |engine: &TestEngine| run(engine, &spec, WorkKind::Commit, 0, &[], &[]);
+    let expected = commit(&engine_for(None, false, &models)).unwrap();
+    let [lenient, strict] =
+        [false, true].map(|gpu_only| engine_for(Some(Host::counting()), gpu_only, &models));
+    for _ in 0..MAX_CONSECUTIVE_FAILURES {
+        assert_eq!(commit(&lenient).unwrap(), expected);
+        let refusal = commit(&strict).unwrap_err().to_string();
+        assert!(refusal.contains("--weights int16"), "{refusal}");
+    }
+    assert!(lenient.proving_fallback().is_none() && strict.lost().is_none());
+    assert_eq!(take_launches(&lenient), [0]);
 }
 
 /// A second proof under the same pads would reveal weights, so an invalid first proof must stay on

@@ -1,4 +1,4 @@
-// Element-wise kernels for the forward pass of a decoder layer, which also write the resulting
+// Element-wise kernels for the forward pass of a segment, which also write the resulting
 // witness columns. Integers are 32 bits and wrap, as in the CPU executor. Arrays are channel-major
 // with 2^token_log rows per channel. `at` and `log` locate the output columns, as described in
 // `columns.cuh`.
@@ -33,27 +33,21 @@ extern "C" __global__ void add_cells(const i32* x, u32 shift, u64 n, i32* out) {
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) out[i] = (i32)((u32)out[i] + ((u32)x[i] << shift));
 }
 
-// Computes out = x * y.
-extern "C" __global__ void multiply_cells(const i32* x, const i32* y, u64 n, i32* out) {
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) out[i] = (i32)((u32)x[i] * (u32)y[i]);
-}
-
 // Applies a function to 16-bit values by table lookup.
 extern "C" __global__ void table_cells(const i32* x, const i32* table, u64 n, i32* out) {
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) out[i] = table[clip16(x[i]) + 32768];
 }
 
-// Computes out = floor((m_c x + b_c) / 2^shift) for channel c, plus `added` if it is not null. If
-// `at` is not null, writes the dropped bits to a column.
-extern "C" __global__ void scale_cells(const i32* x, const i32* m, const i32* b, u32 token_log, u32 shift, const i32* added, const u64* at, u32 log, u64 n, i32* out) {
+// Computes out = floor((m_c x + b_c) / 2^shift) for channel c. If `at` is not null, writes the
+// dropped bits to a column.
+extern "C" __global__ void scale_cells(const i32* x, const i32* m, const i32* b, u32 token_log, u32 shift, const u64* at, u32 log, u64 n, i32* out) {
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
         u64 channel = i >> token_log;
         i32 total = (i32)((u32)m[channel] * (u32)x[i] + (u32)b[channel]);
         if (at) put(at, 1, 0, log, i, total & ((1 << shift) - 1));
-        out[i] = (i32)((u32)(total >> shift) + (added ? (u32)added[i] : 0));
+        out[i] = total >> shift;
     }
 }
 
@@ -126,26 +120,5 @@ extern "C" __global__ void round_cells(const i32* acc, u32 e, const u64* at, u32
         put(at, 4, 2, log, i, clipped(high));
         put(at, 4, 3, log, i, t - high * 65536);
         out[i] = clip16((i32)((u32)acc[i] + (1u << (e - 1))) >> e);
-    }
-}
-
-// Like round_cells, for a value held in two accumulators (low and high limb, stored consecutively
-// per channel). Writes seven columns: the remainder, the amount d that rounds the high limb up, the
-// result's difference from the shifted high limb, the overflow, its flag, the saturation value and
-// the rounded value wrapped to 16 bits.
-extern "C" __global__ void round_limbs(const i32* acc, u32 token_log, u32 e, const u64* at, u32 log, u64 n, i32* out) {
-    u64 step = (u64)gridDim.x * blockDim.x, rows = 1ull << token_log;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        u64 first = ((i >> token_log) << (token_log + 1)) + (i & (rows - 1));
-        i64 low = acc[first], high = acc[first + rows], total = low + high * 256 + (1ll << (e - 1));
-        i64 d = -high & ((1ll << (e - 8)) - 1), t = total >> e, top = (t + 32768) >> 16;
-        put(at, 7, 0, log, i, total & ((1ll << e) - 1));
-        put(at, 7, 1, log, i, d);
-        put(at, 7, 2, log, i, t - ((high + d) >> (e - 8)));
-        put(at, 7, 3, log, i, top);
-        put(at, 7, 4, log, i, top != 0);
-        put(at, 7, 5, log, i, clipped(top));
-        put(at, 7, 6, log, i, t - top * 65536);
-        out[i] = clip16(t);
     }
 }

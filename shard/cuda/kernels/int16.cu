@@ -42,7 +42,7 @@ extern "C" __global__ void scale_rows(const u64* sums, const u64* epsilons, u64 
         const u64* own = sums + i;
         u64 eps = epsilons[i / rows_per_eps], s = eps;
         for (u32 x = 0; x < 3; x++)
-            for (u32 y = x; y < 3; y++) s += own[pair_of(x, y, 3) * rows] << (8 * (x + y) + (x != y));
+            for (u32 y = x; y < 3; y++) s += own[pair_of(x, y) * rows] << (8 * (x + y) + (x != y));
         u32 sigma = 1, kind = 0;
         while (sigma < LAST_SIGMA && s >> (2 * sigma) >= INDICES_END) sigma++;
         u64 index = (s >> (2 * sigma)) - LEAST_INDEX;
@@ -67,7 +67,7 @@ extern "C" __global__ void scale_rows(const u64* sums, const u64* epsilons, u64 
             values[kind++] = sum & 65535;
             values[kind++] = sum >> 16;
         }
-        for (u32 k = 0; k < 3; k++) values[kind++] = carry = carry_of(own, rows, 3, 1, eps, k, carry - (i64)((s >> (16 * k)) & 65535));
+        for (u32 k = 0; k < 3; k++) values[kind++] = carry = carry_of(own, rows, 1, eps, k, carry - (i64)((s >> (16 * k)) & 65535));
 #pragma unroll 1
         for (u32 k = 0; k < kinds; k++) put(at, kinds, k, log, i, values[k < FIRST_SUM_KIND ? k : k + SCALE_KINDS - kinds]);
     }

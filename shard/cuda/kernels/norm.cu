@@ -1,35 +1,28 @@
-// Kernels for RMSNorm over values that are split into limbs. The input has `parts` equal pieces,
-// each with `blocks` blocks of `channels` channels, and 2^log rows per channel. Each norm covers
-// one row of one block across all parts, so there are `blocks` times 2^log norm rows.
+// Kernels for an encoder's norm of values that are split into limbs. The input is indexed by
+// channel, then row. An int16 decoder's norm shares the sums and their carries.
+#define NORM_LIMBS 3
+#define NORM_PAIRS (NORM_LIMBS * (NORM_LIMBS + 1) / 2)
 
 // Returns the index of the limb pair (x, y), x <= y, in the list of all pairs.
-__device__ __forceinline__ u32 pair_of(u32 x, u32 y, u32 limbs) { return x * limbs - x * (x + 1) / 2 + y; }
-
-// Adds one thread's share of a row's limb products to `sums`: every `strands`-th channel, starting
-// at `strand`.
-template <u32 LIMBS>
-__device__ __forceinline__ void strand_sums(const i32* x, u32 log, u64 blocks, u64 channels, u64 parts, u64 strands, u64 strand, u64 row, u64* sums) {
-    u64 block = row >> log, rows = blocks << log, own[LIMBS * (LIMBS + 1) / 2];
-#pragma unroll
-    for (u32 k = 0; k < LIMBS * (LIMBS + 1) / 2; k++) own[k] = 0;
-    for (u64 c = strand; c < parts * channels; c += strands) {
-        i32 v = x[(((c / channels * blocks + block) * channels + c % channels) << log) + (row & ((1ull << log) - 1))];
-#pragma unroll
-        for (u32 a = 0; a < LIMBS; a++)
-#pragma unroll
-            for (u32 b = a; b < LIMBS; b++) own[pair_of(a, b, LIMBS)] += (u64)((i64)limb_of(v, a, LIMBS) * limb_of(v, b, LIMBS));
-    }
-#pragma unroll
-    for (u32 k = 0; k < LIMBS * (LIMBS + 1) / 2; k++) atomicAdd(sums + k * rows + row, own[k]);
-}
+__device__ __forceinline__ u32 pair_of(u32 x, u32 y) { return x * NORM_LIMBS - x * (x + 1) / 2 + y; }
 
 // Sums the products of every pair of limbs, for each row. A row's channels are divided among
-// `strands` threads.
-extern "C" __global__ void norm_sums(const i32* x, u32 limbs, u32 log, u64 blocks, u64 channels, u64 parts, u64 strands, u64* sums) {
-    u64 step = (u64)gridDim.x * blockDim.x, rows = blocks << log;
+// `strands` threads. The sums are indexed by pair, then row.
+extern "C" __global__ void norm_sums(const i32* x, u64 rows, u64 channels, u64 strands, u64* sums) {
+    u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < rows * strands; i += step) {
-        if (limbs == 2) strand_sums<2>(x, log, blocks, channels, parts, strands, i / rows, i % rows, sums);
-        else strand_sums<3>(x, log, blocks, channels, parts, strands, i / rows, i % rows, sums);
+        u64 row = i % rows, own[NORM_PAIRS];
+#pragma unroll
+        for (u32 k = 0; k < NORM_PAIRS; k++) own[k] = 0;
+        for (u64 c = i / rows; c < channels; c += strands) {
+            i32 v = x[c * rows + row];
+#pragma unroll
+            for (u32 a = 0; a < NORM_LIMBS; a++)
+#pragma unroll
+                for (u32 b = a; b < NORM_LIMBS; b++) own[pair_of(a, b)] += (u64)((i64)limb_of(v, a, NORM_LIMBS) * limb_of(v, b, NORM_LIMBS));
+        }
+#pragma unroll
+        for (u32 k = 0; k < NORM_PAIRS; k++) atomicAdd(sums + k * rows + row, own[k]);
     }
 }
 
@@ -41,12 +34,12 @@ extern "C" __global__ void norm_sums(const i32* x, u32 limbs, u32 log, u64 block
 // Returns the carry out of digit position k of the sum of squares. If `words`, positions are 16
 // bits wide and the sums are split in two; otherwise positions are bytes and the sums are used
 // whole.
-__device__ __forceinline__ i64 carry_of(const u64* sums, u64 rows, u32 limbs, u32 words, u64 eps, u32 k, i64 carry) {
+__device__ __forceinline__ i64 carry_of(const u64* sums, u64 rows, u32 words, u64 eps, u32 k, i64 carry) {
     u32 base = words ? 16 : 8;
     carry += (i64)((eps >> (base * k)) & ((1u << base) - 1));
-    for (u32 x = 0; x < limbs; x++)
-        for (u32 y = x; y < limbs; y++) {
-            i64 sum = (i64)sums[pair_of(x, y, limbs) * rows], weight = x == y ? 1 : 2;
+    for (u32 x = 0; x < NORM_LIMBS; x++)
+        for (u32 y = x; y < NORM_LIMBS; y++) {
+            i64 sum = (i64)sums[pair_of(x, y) * rows], weight = x == y ? 1 : 2;
             u32 bits = 8 * (x + y);
             if (!words) carry += x + y == k ? weight * sum : 0;
             else {
@@ -61,13 +54,13 @@ __device__ __forceinline__ i64 carry_of(const u64* sums, u64 rows, u32 limbs, u3
 // excess in two parts; `onehots` one-hot bits of sigma; `digits` base-4 digits of the sum; if
 // `words`, each sum of products in two parts; the carries. Also stores the sigmas and reciprocals
 // in `scales`.
-extern "C" __global__ void norm_rows(const u64* sums, u32 limbs, u32 words, u64 eps, const i32* reciprocals, u32 onehots, u32 digits, u32 kinds, const u64* at, u32 log, u64 rows, i32* scales) {
+extern "C" __global__ void norm_rows(const u64* sums, u32 words, u64 eps, const i32* reciprocals, u32 onehots, u32 digits, u32 kinds, const u64* at, u32 log, u64 rows, i32* scales) {
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < rows; i += step) {
         const u64* own = sums + i;
         u64 s = eps;
-        for (u32 x = 0; x < limbs; x++)
-            for (u32 y = x; y < limbs; y++) s += own[pair_of(x, y, limbs) * rows] << (8 * (x + y) + (x != y));
+        for (u32 x = 0; x < NORM_LIMBS; x++)
+            for (u32 y = x; y < NORM_LIMBS; y++) s += own[pair_of(x, y) * rows] << (8 * (x + y) + (x != y));
         u32 sigma = 0, kind = 0;
         while (s >> (2 * sigma) >= INDEX_END) sigma++;
         u32 index = (u32)(s >> (2 * sigma));
@@ -89,14 +82,14 @@ extern "C" __global__ void norm_rows(const u64* sums, u32 limbs, u32 words, u64 
         for (u32 k = 0; k < onehots; k++) put(at, kinds, kind++, log, i, sigma == k);
         // Digits beyond the 64 bits of the sum are zero.
         for (u32 k = 0; k < digits; k++) put(at, kinds, kind++, log, i, k < 32 ? (s >> (2 * k)) & 3 : 0);
-        for (u32 k = 0; words && k < limbs * (limbs + 1) / 2; k++) {
+        for (u32 k = 0; words && k < NORM_PAIRS; k++) {
             i64 sum = (i64)own[k * rows];
             put(at, kinds, kind++, log, i, sum & 65535);
             put(at, kinds, kind++, log, i, sum >> 16);
         }
         i64 carry = 0;
-        for (u32 k = 0; k < (words ? limbs - 1 : 2 * limbs - 2); k++) {
-            carry = carry_of(own, rows, limbs, words, eps, k, carry);
+        for (u32 k = 0; k < (words ? NORM_LIMBS - 1 : 2 * NORM_LIMBS - 2); k++) {
+            carry = carry_of(own, rows, words, eps, k, carry);
             put(at, kinds, kind++, log, i, words ? carry : carry & 65535);
             if (!words) put(at, kinds, kind++, log, i, carry >> 16);
         }
@@ -106,10 +99,10 @@ extern "C" __global__ void norm_rows(const u64* sums, u32 limbs, u32 words, u64 
 // Normalises every cell. Writes the columns x' (the cell times 2^(7 - sigma), rounded), rho (the
 // remainder of that rounding) and u (x' times the row's reciprocal, rounded by 14 bits), and also
 // stores u in `out`. Here a channel has 2^row_log rows, and an output column 2^log cells.
-extern "C" __global__ void norm_cells(const i32* x, const i32* scales, u32 row_log, u64 blocks, u64 channels, const u64* at, u32 log, u64 n, i32* out) {
-    u64 step = (u64)gridDim.x * blockDim.x, rows = blocks << row_log;
+extern "C" __global__ void norm_cells(const i32* x, const i32* scales, u32 row_log, const u64* at, u32 log, u64 n, i32* out) {
+    u64 step = (u64)gridDim.x * blockDim.x, rows = 1ull << row_log;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        u64 row = ((i >> row_log) / channels % blocks << row_log) + (i & ((1ull << row_log) - 1));
+        u64 row = i & (rows - 1);
         u32 sigma = (u32)scales[row];
         i64 v = x[i], half = sigma > 7 ? 1ll << (sigma - 1) : 0;
         i32 scaled = (i32)((v * 128 + half) >> sigma);

@@ -137,6 +137,12 @@ pub enum DeviceError {
         /// Description of the problem.
         reason: String,
     },
+    /// The model is an int8 decoder, which has no kernels. The GPU itself works.
+    #[error(
+        "GPUs cannot prove an int8 decoder: use `--device cpu` without `--gpu-only`, or register the \
+         model's source under a new name with `--weights int16`"
+    )]
+    Int8Decoder,
     /// GPUs cannot copy or sum over NCCL. Each of them still works.
     #[error("NCCL cannot be used, so the GPUs of a proof copy through the host: {0}")]
     Link(String),

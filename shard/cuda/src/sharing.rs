@@ -42,7 +42,7 @@ pub(crate) struct GpuSharing {
 }
 
 impl GpuSharing {
-    pub fn new(budget: usize) -> Self {
+    pub(crate) fn new(budget: usize) -> Self {
         Self {
             budget,
             used: Arc::default(),
@@ -53,7 +53,7 @@ impl GpuSharing {
 
     /// Returns the memory that generation has not allocated, but soon may: the weights that it is
     /// still loading, and headroom.
-    pub fn reserved_bytes(&self) -> usize {
+    pub(crate) fn reserved_bytes(&self) -> usize {
         let used_bytes = self.used.load(Ordering::Relaxed);
         match self.assigned.load(Ordering::Relaxed) {
             0 => 0,
@@ -70,7 +70,7 @@ impl GpuSharing {
 
     /// Returns generation's copy of these segments, if all are on GPUs. It stays there as long as
     /// the result lives.
-    pub fn segments(
+    pub(crate) fn segments(
         &self,
         model: &Digest,
         segments: Range<usize>,
@@ -82,7 +82,7 @@ impl GpuSharing {
     }
 
     /// Stops all provers of the process from gathering from the model's present generator.
-    pub fn withdraw(&self, model: &Digest) {
+    pub(crate) fn withdraw(&self, model: &Digest) {
         lock(&lock(&self.models).0).remove(model);
     }
 }

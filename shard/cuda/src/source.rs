@@ -30,7 +30,6 @@ const FILES: &[&str] = &[
     include_str!("../kernels/cells.cu"),
     include_str!("../kernels/norm.cu"),
     include_str!("../kernels/attention.cu"),
-    include_str!("../kernels/head.cu"),
     include_str!("../kernels/int16.cu"),
     include_str!("../kernels/normaliser.cuh"),
     include_str!("../kernels/int16_attention.cu"),

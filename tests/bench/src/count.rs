@@ -20,7 +20,7 @@ use obelysk_runtime::proving::local_prover;
 use obelysk_shard::group::weight_cache_bytes;
 use obelysk_shard::job::{JobError, LoadedModel};
 use obelysk_test_gpu::counts::{
-    CountedProof, GpuCounts, SegmentCounts, count_groups, prove_counted_with_calls,
+    CountedProof, GpuCounts, SegmentCounts, count_groups, prove_counted,
 };
 use obelysk_test_gpu::estimate::write_blank_tree;
 use obelysk_test_gpu::host::{Counts, DriverCalls, Host};
@@ -84,7 +84,7 @@ pub fn emulate(out: &Out, home: &HomeFolder, args: &EmulateArgs) -> Result<()> {
             vec![host.with_budget(DEFAULT_BUDGET_BYTES)],
             &emulated_model,
             &input,
-            prove_counted_with_calls,
+            prove_counted,
         )?;
         let proof = proof.write();
         ensure!(
@@ -196,7 +196,7 @@ fn count_operations<P>(
     let gpu_bytes = gpus.iter().map(|gpu| gpu.gpu_bytes).max().unwrap_or(0);
     let row = Row {
         tokens: input.tokens(),
-        gpu_bytes: gpu_bytes,
+        gpu_bytes,
         segments,
         gpus: gpus,
         driver_calls: calls.iter().map(DriverCalls::total).collect(),

@@ -82,24 +82,22 @@ fn has_compiler() -> bool {
 fn gpu_operations_are_counted_without_a_gpu() {
     let home = Home::new();
     let count = "count --shape 128,4,2,32,320 --tokens 8";
-    for weights in ["int8", "int16"] {
-        let result = home.json(&format!("{count} --layers 2 --weights {weights}"));
-        let segments = result["models"][0]["rows"][0]["segments"]
-            .as_array()
-            .expect("a list");
-        assert_eq!(segments.len(), 4);
-        assert_eq!(result["models"][0]["groups"], 2);
-        // `waits` counts the calls that block until the device is idle. `committed_twice_bytes`
-        // counts the codeword bytes that were hashed more than once.
-        assert!(
-            segments
-                .iter()
-                .all(|segment| segment["waits"].as_u64() > Some(0)
-                    && segment["committed_twice_bytes"] == 0),
-            "{result}"
-        );
-    }
-    let result = home.json(&format!("{count} --split 1,3"));
+    let result = home.json(&format!("{count} --layers 2 --weights int16"));
+    let segments = result["models"][0]["rows"][0]["segments"]
+        .as_array()
+        .expect("a list");
+    assert_eq!(segments.len(), 4);
+    assert_eq!(result["models"][0]["groups"], 2);
+    // `waits` counts the calls that block until the device is idle. `committed_twice_bytes`
+    // counts the codeword bytes that were hashed more than once.
+    assert!(
+        segments
+            .iter()
+            .all(|segment| segment["waits"].as_u64() > Some(0)
+                && segment["committed_twice_bytes"] == 0),
+        "{result}"
+    );
+    let result = home.json(&format!("{count} --weights int16 --split 1,3"));
     let rows = result["models"][0]["rows"].as_array().expect("a list");
     assert!(
         rows.iter()
@@ -113,6 +111,7 @@ fn gpu_operations_are_counted_without_a_gpu() {
         "{result}"
     );
     home.assert_refused(&format!("{count} --split 0"), "--split");
+    home.assert_refused(&format!("{count} --weights int8"), "--weights int16");
 }
 
 #[test]

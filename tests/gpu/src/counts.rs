@@ -45,33 +45,6 @@ pub struct GpuCounts {
     pub segments: Vec<Counts>,
 }
 
-/// Proves in the model's default mode and returns the counts per segment, summed over all devices.
-/// Twiddle factors and the proof of work for the proof's seed are attributed to the first segment.
-///
-/// # Errors
-/// [`JobError`] if the input cannot be proved with this model. A device failure aborts the step
-/// instead; see [`obelysk_cuda::attempt`].
-pub fn prove_counted(
-    backend: &CudaBackend<Host>,
-    model: &LoadedModel<Blake2s, CudaBackend<Host>>,
-    input: &PublicInput,
-) -> Result<(Proof, Vec<SegmentCounts>), JobError> {
-    prove_counted_by_gpu(backend, model, input).map(|(proof, segments, _)| (proof, segments))
-}
-
-/// Like [`prove_counted`], but returns each segment's counts together with its driver calls.
-///
-/// # Errors
-/// Same as [`prove_counted`].
-pub fn count_driver_calls(
-    backend: &CudaBackend<Host>,
-    model: &LoadedModel<Blake2s, CudaBackend<Host>>,
-    input: &PublicInput,
-) -> Result<Vec<(SegmentCounts, DriverCalls)>, JobError> {
-    let counted = prove_counted_with_calls(backend, model, input)?;
-    Ok(counted.segments.into_iter().zip(counted.calls).collect())
-}
-
 /// A proof with all counts of its device operations.
 #[non_exhaustive]
 pub struct CountedProof<P = Proof> {
@@ -85,11 +58,13 @@ pub struct CountedProof<P = Proof> {
     pub calls: Vec<DriverCalls>,
 }
 
-/// Like [`prove_counted_by_gpu`], but also returns the driver calls.
+/// Proves in the model's default mode, and counts the operations. Twiddle factors and the proof of
+/// work for the proof's seed are attributed to the first segment.
 ///
 /// # Errors
-/// Same as [`prove_counted`].
-pub fn prove_counted_with_calls(
+/// [`JobError`] if the input cannot be proved with this model. A device failure aborts the step
+/// instead; see [`obelysk_cuda::attempt`].
+pub fn prove_counted(
     backend: &CudaBackend<Host>,
     model: &LoadedModel<Blake2s, CudaBackend<Host>>,
     input: &PublicInput,
@@ -128,19 +103,6 @@ pub fn count_groups(
         }
         Ok(())
     })
-}
-
-/// Like [`prove_counted`], but also returns the counts of each device.
-///
-/// # Errors
-/// Same as [`prove_counted`].
-pub fn prove_counted_by_gpu(
-    backend: &CudaBackend<Host>,
-    model: &LoadedModel<Blake2s, CudaBackend<Host>>,
-    input: &PublicInput,
-) -> Result<(Proof, Vec<SegmentCounts>, Vec<GpuCounts>), JobError> {
-    let counted = prove_counted_with_calls(backend, model, input)?;
-    Ok((counted.proof, counted.segments, counted.gpus))
 }
 
 /// Counts the operations of `prove`, which reports each segment that it has committed or proved.

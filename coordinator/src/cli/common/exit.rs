@@ -71,6 +71,7 @@ fn code_of(error: &Error) -> Code {
         }
         // A GPU that is full is not defective: a larger one, or a shorter text, fits.
         Error::GpuFailed(error) if error.is_full() => Code::Input,
+        Error::GpuFailed(obelysk_cuda::DeviceError::Int8Decoder) => Code::Input,
         Error::GpuFailed(_) | Error::FaultyProof(_) | Error::Runtime(_) => Code::Internal,
         _ => Code::Input,
     }
@@ -109,6 +110,7 @@ mod tests {
         };
         for (error, code) in [
             (Error::GpuFailed(out_of_memory), Code::Input),
+            (Error::GpuFailed(DeviceError::Int8Decoder), Code::Input),
             (Error::GpuFailed(device_failure), Code::Internal),
             (Error::FaultyProof(ProofFault::OtherInput), Code::Internal),
             (

@@ -6,8 +6,10 @@ use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::{Home, name_of, this_program};
 use crate::cli::common::output::Out;
 use obelysk_coordinator::local_cluster::{GpuOptions, LocalCluster};
+use obelysk_cuda::DeviceError;
 use obelysk_net::service::generate::{Prompt, Request, Update, generate};
 use obelysk_net::service::supply::{self, Obstacle};
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_runtime::cluster::credentials::block_on;
 use obelysk_runtime::cluster::remote::{self, ClusterClient};
 use obelysk_runtime::models::model_folder::ModelFolder;
@@ -70,6 +72,11 @@ impl GpuSelection {
         if self.indices.is_empty() || models.is_empty() {
             return Ok(None);
         }
+        let is_int8 =
+            |model: &ModelFolder| matches!(model.registered.descriptor, Descriptor::Int8(_));
+        if self.gpu_only && proves && models.iter().any(is_int8) {
+            return Err(Failure::input(DeviceError::Int8Decoder.to_string()));
+        }
         let options = GpuOptions {
             indices: self.indices.clone(),
             gpu_only: self.gpu_only,
@@ -91,7 +98,7 @@ pub struct LocalGpus {
 }
 
 impl LocalGpus {
-    /// Returns whether a model generates on GPUs. They prove the others too.
+    /// Returns whether a model generates on GPUs. Their nodes prove the others too.
     pub fn can_generate(model: &ModelFolder) -> bool {
         model.registered.descriptor.int16().is_some() && remote::has_weights(model)
     }

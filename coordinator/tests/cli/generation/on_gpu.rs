@@ -128,6 +128,16 @@ fn commands_generate_the_same_tokens_on_a_gpu_or_say_why_they_do_not_use_it() {
         "{}",
         output.stderr
     );
+
+    let prove = |out| [&["prove"], &int8[1..], &["--out", out]].concat();
+    home.run(&prove("cpu.obk")).expect(0);
+    let strict = [&prove("gpu.obk")[..], &GPU_ONLY].concat();
+    let refused = home.run_on(&machine, &strict).expect(2).stderr;
+    assert!(refused.contains("GPUs cannot prove an int8"), "{refused}");
+    let lenient = [&prove("gpu.obk")[..], &GPU_ONLY[..2]].concat();
+    let note = home.run_on(&machine, &lenient).expect(0).stderr;
+    assert!(note.contains("are proved on the CPU"), "{note}");
+    assert!(home.read("gpu.obk") == home.read("cpu.obk"));
 }
 
 #[test]

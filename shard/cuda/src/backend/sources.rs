@@ -138,6 +138,7 @@ impl<D: Device> CudaBackend<D> {
         columns: &[Column<D>],
         rows: &RowShard,
     ) -> PreparedSource<D> {
+        // A column of the witness is read in place. In a group, a GPU fetches only the rows it reads.
         if let Some(column) = circuit.witness_index(source).map(|index| &columns[index]) {
             let range = if rows.reads_shard_of(column) {
                 rows.range.clone()
@@ -154,6 +155,7 @@ impl<D: Device> CudaBackend<D> {
             };
         }
         match source {
+            // A parameter has one value per channel, so its index skips the row's token bits.
             Source::Param(id) => {
                 let param = &circuit.params[id as usize];
                 self.indexed_source(
@@ -183,6 +185,8 @@ impl<D: Device> CudaBackend<D> {
                         },
                     )
                 }
+                // Its values depend on both the token and the channel, so a kernel expands them
+                // from one threshold per token, which saves their upload.
                 PublicColumn::Below {
                     thresholds,
                     log_channels,
@@ -218,6 +222,7 @@ impl<D: Device> CudaBackend<D> {
                     self.indexed_source(&noise.table(circuit.token_log), index)
                 }
             },
+            // The only other source outside the witness is the circuit's own attention mask.
             _ => self.attention_mask(circuit.token_log, circuit.block_heads_log, &circuit.visible),
         }
     }

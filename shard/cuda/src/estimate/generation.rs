@@ -36,8 +36,6 @@ pub enum GenerationMode {
     TensorParallel,
     /// In turn, each with whole layers.
     Pipeline,
-    /// Like [`Self::Pipeline`], but without graphs or priority over the prover, as in version 0.2.
-    PlainLaunches,
 }
 
 impl GenerationMode {
@@ -135,7 +133,7 @@ impl GenerationStage {
     const fn parallel_gpus(&self) -> usize {
         match self.mode {
             GenerationMode::TensorParallel => self.gpus,
-            GenerationMode::Pipeline | GenerationMode::PlainLaunches => 1,
+            GenerationMode::Pipeline => 1,
         }
     }
 
@@ -152,7 +150,7 @@ impl GenerationStage {
         all_reduce: LinkSpeed,
         size: PassSize,
     ) -> PassEstimate {
-        let has_graphs = self.mode != GenerationMode::PlainLaunches && size.rows <= MAX_GRAPH_ROWS;
+        let has_graphs = size.rows <= MAX_GRAPH_ROWS;
         let gap_seconds = if has_graphs {
             GRAPH_GAP_SECONDS
         } else {

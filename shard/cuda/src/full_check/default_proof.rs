@@ -174,6 +174,7 @@ pub(super) fn check<D: Device>(
     let (found, _) = prove(gpu, &on_gpu, &input).map_err(CheckError::stopped)?;
     ensure_equal("a proof", found.write(), expected.write())?;
 
+    // The proof above has compiled the kernels and uploaded the weights, so neither is timed.
     let state = forward_state(&sample, &input, 0, &[]).map_err(CheckError::stopped)?;
     let prove_layers = || {
         let state = state.clone().unwrap_or_default();

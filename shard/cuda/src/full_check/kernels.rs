@@ -44,12 +44,12 @@ const fn code(row_log: u32) -> CodeShape {
 pub(super) struct Inputs(Prng);
 
 impl Inputs {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Prng::new(1))
     }
 
     /// Returns a base field element. One in eight is the largest, which is closest to overflowing.
-    pub fn base(&mut self) -> M31 {
+    pub(crate) fn base(&mut self) -> M31 {
         match self.0.next_u64() {
             word if word.is_multiple_of(8) => M31::from_u32_unchecked(P - 1),
             word => M31::reduce(word >> 3),
@@ -60,11 +60,11 @@ impl Inputs {
         (0..len).map(|_| self.base()).collect()
     }
 
-    pub fn extension(&mut self) -> QM31 {
+    pub(crate) fn extension(&mut self) -> QM31 {
         QM31::from_m31_array(std::array::from_fn(|_| self.base()))
     }
 
-    pub fn extensions(&mut self, len: usize) -> Vec<QM31> {
+    pub(crate) fn extensions(&mut self, len: usize) -> Vec<QM31> {
         (0..len).map(|_| self.extension()).collect()
     }
 

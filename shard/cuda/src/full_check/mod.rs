@@ -140,7 +140,6 @@ pub fn check_device<D: Device>(
     runner.run("continued proof", proofs::continued);
     runner.run("indexed scores", indexed_scores);
     runner.run("hidden proof", proofs::hidden);
-    runner.run("int8 proof", proofs::int8);
     runner.run("encoder proof", proofs::encoder_in_tiles);
     let rates = runner.run(RATES_CHECK, rates::peak_rates);
     let uploads = runner.run(UPLOADS_CHECK, |gpu| rates::uploads(gpu.device(), rates));

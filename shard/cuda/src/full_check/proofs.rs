@@ -1,20 +1,19 @@
-//! Proves a toy model of each kind on the device and on the CPU, and compares the proofs' bytes.
+//! Proves toy models with layer groups on the device and on the CPU, and compares the proofs' bytes.
 
 use super::{CheckError, ensure_equal};
 use crate::{CudaBackend, Device};
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::sample_batch;
-use obelysk_model::toy::{self, DecoderToy, Int16Toy};
+use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::continued::Answer;
 use obelysk_protocol::circuit::descriptor::{
     DeltaRule, Descriptor, Experts, HeadOrder, SigmoidRouting,
 };
 use obelysk_protocol::circuit::lists::SequenceLists;
-use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
+use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence, segment_count};
 use obelysk_protocol::masks::Key;
-use obelysk_protocol::transcript::Blake2s;
+use obelysk_protocol::transcript::{Blake2s, Digest};
 use obelysk_protocol::verifier::groups::Groups;
-use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
 use obelysk_shard::continued::{TextState, prove_chain};
@@ -22,8 +21,8 @@ use obelysk_shard::group::ProverDevice;
 use obelysk_shard::hiding::{self, HidingProver, ProofKeys, SharedKeys};
 use obelysk_shard::job::{Backend, LoadedModel};
 use obelysk_shard::kernels::simd::Simd;
-use obelysk_shard::local::prove_with_mode;
-use obelysk_shard::registration::{Codewords, register_groups, register_with_codewords};
+use obelysk_shard::local::prove;
+use obelysk_shard::registration::register_groups;
 use std::path::Path;
 
 /// Few queries and proof-of-work bits. They are not secure, but these proofs are only compared.
@@ -59,11 +58,11 @@ fn int16_toy() -> Int16Toy {
 /// Checks an int16 decoder with public weights and sampled tokens.
 pub(super) fn int16<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
     let model = with_row_log(toy::int16(&int16_toy()), ROW_LOG);
-    compare_public_proofs(gpu, &model, &completed_prompt(&model)?)
+    compare_proofs(gpu, &model, &completed_prompt(&model)?)
 }
 
-/// Checks a layer that has most features, and two slices of experts that share a norm. The proof
-/// has layer groups, so the three are merged into one span.
+/// Checks a layer that has most features, and two slices of experts that share a norm. The three
+/// are merged into one span.
 pub(super) fn layer_features<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
     let shape = Int16Toy {
         layers: 3,
@@ -84,21 +83,19 @@ pub(super) fn layer_features<D: Device>(gpu: &CudaBackend<D>) -> Result<(), Chec
         let layer = &mut model.layers[0];
         toy::clip_activation(layer, layer.activation[CLIPPED_ENTRY]);
     }
-    let folder = tempfile::tempdir().map_err(CheckError::stopped)?;
-    let registered = register_in_two_groups(&model, folder.path())?;
-    compare_proofs(
-        gpu,
-        &registered,
-        &model,
-        folder.path(),
-        &completed_prompt(&model)?,
-    )
+    compare_proofs(gpu, &model, &completed_prompt(&model)?)
 }
 
-/// Registers a model whose head has a group of its own.
+/// Returns two groups of a model's segments. The second has this many.
+fn two_groups(model: &IntegerModel, last: usize) -> Result<Groups, CheckError> {
+    Groups::from_sizes([segment_count(&model.descriptor) - last, last])
+        .ok_or_else(|| CheckError::stopped("a group is empty"))
+}
+
+/// Registers a model whose last segment with weights starts a group of its own.
 fn register_in_two_groups(model: &IntegerModel, folder: &Path) -> Result<Registered, CheckError> {
-    let groups = Groups::from_sizes([1 + model.descriptor.layer_count(), 1])
-        .ok_or_else(|| CheckError::stopped("a group is empty"))?;
+    // Every group needs weights, and an encoder's head has none.
+    let groups = two_groups(model, if model.descriptor.generates() { 1 } else { 2 })?;
     let cpu = Simd::default();
     register_groups::<Blake2s, _>(
         &cpu,
@@ -169,24 +166,11 @@ fn last_link<B: Backend>(
     Ok(proved.map_err(CheckError::stopped)?.proof)
 }
 
-/// Checks an int8 decoder with the options that need kernels of their own.
-pub(super) fn int8<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
-    let options = DecoderToy {
-        layers: 1,
-        accumulators: 2,
-        group: 1,
-        head_dim: 12,
-        ..DecoderToy::default()
-    };
-    let model = with_row_log(toy::decoder(&options), ROW_LOG);
-    compare_public_proofs(gpu, &model, &completed_prompt(&model)?)
-}
-
 /// Checks an encoder, on the path that a segment takes if its lookups do not fit the GPU.
 pub(super) fn encoder_in_tiles<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
     let model = with_row_log(toy::model(5), ROW_LOG);
     let input = PublicInput::text(vec![1, 2, 3]);
-    compare_public_proofs(&gpu.with_memory_limit(LOW_MEMORY_BYTES), &model, &input)
+    compare_proofs(&gpu.with_memory_limit(LOW_MEMORY_BYTES), &model, &input)
 }
 
 /// Checks an int16 decoder with hidden weights and hidden text.
@@ -198,15 +182,17 @@ pub(super) fn hidden<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> 
     };
     let model = with_row_log(toy::int16(&options), HIDDEN_ROW_LOG);
     let folder = tempfile::tempdir().map_err(CheckError::stopped)?;
+    let blank = Registered {
+        descriptor: model.descriptor.clone(),
+        roots: vec![Some(Digest::default()); segment_count(&model.descriptor)],
+        tables: None,
+        security: TOY_SECURITY,
+        manifest: MANIFEST,
+        epoch: Some([1; 16]),
+    };
+    let registered = blank.with_blank_groups(&two_groups(&model, 1)?);
     let mut hidden = HiddenModel {
-        registered: Registered {
-            descriptor: model.descriptor.clone(),
-            roots: Vec::new(),
-            tables: None,
-            security: TOY_SECURITY,
-            manifest: MANIFEST,
-            epoch: Some([1; 16]),
-        },
+        registered: registered.map_err(CheckError::stopped)?,
         model,
         folder: folder.path(),
         secret: Key::new([1; 32]),
@@ -291,37 +277,18 @@ fn completed_prompt(model: &IntegerModel) -> Result<PublicInput, CheckError> {
     })
 }
 
-fn compare_public_proofs<D: Device>(
+/// Registers a model with public weights, and compares its proof with the CPU's.
+fn compare_proofs<D: Device>(
     gpu: &CudaBackend<D>,
     model: &IntegerModel,
     input: &PublicInput,
 ) -> Result<(), CheckError> {
     let folder = tempfile::tempdir().map_err(CheckError::stopped)?;
-    let cpu = Simd::default();
-    let registered = register_with_codewords::<Blake2s, _>(
-        &cpu,
-        model,
-        TOY_SECURITY,
-        MANIFEST,
-        folder.path(),
-        Codewords::Recomputed,
-        &|_| (),
-    )
-    .map_err(CheckError::stopped)?;
-    compare_proofs(gpu, &registered, model, folder.path(), input)
-}
-
-fn compare_proofs<D: Device>(
-    gpu: &CudaBackend<D>,
-    registered: &Registered,
-    model: &IntegerModel,
-    folder: &Path,
-    input: &PublicInput,
-) -> Result<(), CheckError> {
+    let registered = register_in_two_groups(model, folder.path())?;
     ensure_equal(
         "a proof",
-        public_proof(gpu, registered, model, folder, input)?,
-        public_proof(&Simd::default(), registered, model, folder, input)?,
+        public_proof(gpu, &registered, model, folder.path(), input)?,
+        public_proof(&Simd::default(), &registered, model, folder.path(), input)?,
     )
 }
 
@@ -334,7 +301,6 @@ fn public_proof<B: Backend>(
 ) -> Result<Vec<u8>, CheckError> {
     let loaded =
         LoadedModel::<Blake2s, B>::new(registered.clone(), model.clone(), folder.to_owned());
-    let (proof, _) = prove_with_mode(backend, &loaded, input, Mode::Aggregated, &|_, _, _| ())
-        .map_err(CheckError::stopped)?;
+    let (proof, _) = prove(backend, &loaded, input).map_err(CheckError::stopped)?;
     Ok(proof.write())
 }

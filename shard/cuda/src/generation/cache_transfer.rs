@@ -22,7 +22,7 @@ pub(super) struct SlicedCaches {
 
 impl SlicedCaches {
     /// Moves the caches to `stages` of the same segments, through the host, a page at a time.
-    pub fn move_to(mut self, stages: &mut [Part]) -> Result<(), DeviceError> {
+    pub(crate) fn move_to(mut self, stages: &mut [Part]) -> Result<(), DeviceError> {
         for stage in &mut *stages {
             self.recurrent.copy_to_stage(&mut stage.recurrent)?;
         }

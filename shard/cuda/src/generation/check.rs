@@ -48,7 +48,7 @@ pub(super) enum Check {
 
 impl Check {
     /// The checks whose outcome a GPU remembers.
-    pub const ALL: [Self; 7] = [
+    pub(crate) const ALL: [Self; 7] = [
         Self::Plain,
         Self::DenseFeatures,
         Self::Experts,

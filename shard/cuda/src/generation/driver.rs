@@ -88,7 +88,7 @@ pub(super) struct DeviceDriver<D: Device> {
 }
 
 impl<D: Device> DeviceDriver<D> {
-    pub fn new(device: Arc<D>) -> Self {
+    pub(crate) fn new(device: Arc<D>) -> Self {
         Self {
             module: OnceLock::new(),
             queue: OnceLock::new(),

@@ -22,7 +22,7 @@ pub(super) struct Mixture<'a> {
 
 impl Mixture<'_> {
     /// Leaves the sum of this GPU's slices of the experts' down projections in the branch's sums.
-    pub fn run(&self, router: Projection, norm: Address) -> Result<(), DeviceError> {
+    pub(crate) fn run(&self, router: Projection, norm: Address) -> Result<(), DeviceError> {
         self.route(router, norm)?;
         self.multiply(self.layout.gate_and_up.planes, norm, 1)?;
         self.activate()?;

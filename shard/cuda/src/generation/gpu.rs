@@ -120,7 +120,7 @@ impl GenerationGpu {
 
     /// Returns whether the device has [other users](Self::shared).
     #[must_use]
-    pub const fn is_shared(&self) -> bool {
+    pub(crate) const fn is_shared(&self) -> bool {
         self.reclaim.is_some()
     }
 

@@ -49,7 +49,7 @@ pub(super) struct PartialPass<'a> {
 }
 
 impl PartialPass<'_> {
-    pub fn shape(&self) -> PassShape {
+    pub(crate) fn shape(&self) -> PassShape {
         let longest_context = self.contexts().max().unwrap_or(0);
         let pages = longest_context.div_ceil(PAGE_POSITIONS);
         PassShape {
@@ -69,7 +69,7 @@ impl PartialPass<'_> {
     }
 
     /// Returns the number of positions that all rows attend to, not counting windows.
-    pub fn positions(&self) -> usize {
+    pub(crate) fn positions(&self) -> usize {
         self.contexts().sum()
     }
 
@@ -175,7 +175,7 @@ pub(super) struct InputLayout<'a> {
 }
 
 impl<'a> InputLayout<'a> {
-    pub fn new(model: &'a Int16Model, shape: PassShape) -> Self {
+    pub(crate) fn new(model: &'a Int16Model, shape: PassShape) -> Self {
         let indices = layers_of(model, &shape.segments);
         let has_norm = shape.has_host_input && model.shares_norm(indices.start);
         let layers: Vec<_> = (model.layers[indices].iter()).collect();
@@ -214,7 +214,7 @@ impl<'a> InputLayout<'a> {
     }
 
     /// Returns the upload of a pass of this shape, without its page table.
-    pub fn encode(&self, model: &Int16Model, pass: &PartialPass<'_>) -> Vec<u8> {
+    pub(crate) fn encode(&self, model: &Int16Model, pass: &PartialPass<'_>) -> Vec<u8> {
         let mut upload = vec![0; self.bytes];
         if let (Input::Host(input), Some(offset)) = (&pass.input, self.input) {
             if let Some(norm_offset) = self.input_norm {

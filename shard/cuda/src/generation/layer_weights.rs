@@ -72,7 +72,12 @@ fn sigmoid_arrays(features: &LayerFeatures) -> Option<[&[i32]; 3]> {
 }
 
 impl LayerLayout {
-    pub fn new(offsets: &mut Offsets, model: &Int16Model, slice: Slice, spec: &Int16Layer) -> Self {
+    pub(crate) fn new(
+        offsets: &mut Offsets,
+        model: &Int16Model,
+        slice: Slice,
+        spec: &Int16Layer,
+    ) -> Self {
         let size = Dimensions::of(model, slice);
         let features = &spec.features;
         let branch = |offsets: &mut Offsets, inputs, matrices| BranchLayout {
@@ -142,7 +147,11 @@ pub(super) struct LayerWeights<'a> {
 
 impl LayerWeights<'_> {
     /// Uploads the slice. The sizes of the weights must have been checked.
-    pub fn upload(&self, to: &mut Uploader<'_>, layout: &LayerLayout) -> Result<(), DeviceError> {
+    pub(crate) fn upload(
+        &self,
+        to: &mut Uploader<'_>,
+        layout: &LayerLayout,
+    ) -> Result<(), DeviceError> {
         if let Some(layout) = &layout.attention {
             self.attention(to, layout)?;
         }
@@ -212,7 +221,7 @@ impl LayerWeights<'_> {
 
     /// Uploads a branch's gains and the sum of its biases. Every GPU has all of them, because they
     /// apply after the sum over the GPUs.
-    pub fn branch(
+    pub(crate) fn branch(
         &self,
         to: &Uploader<'_>,
         layout: &BranchLayout,

@@ -26,7 +26,7 @@ pub(super) struct Dimensions {
 }
 
 impl Dimensions {
-    pub fn of(model: &Int16Model, slice: Slice) -> Self {
+    pub(crate) fn of(model: &Int16Model, slice: Slice) -> Self {
         let tokens = slice.tokens(model.vocab as usize);
         let kv_heads = slice.kv_heads(model.kv_heads as usize);
         let group = model.order().group();
@@ -45,11 +45,11 @@ impl Dimensions {
     }
 
     /// Returns the number of query, key and value heads.
-    pub const fn all_heads(self) -> usize {
+    pub(crate) const fn all_heads(self) -> usize {
         self.query_heads + 2 * self.kv_heads
     }
 
-    pub const fn query_width(self) -> usize {
+    pub(crate) const fn query_width(self) -> usize {
         self.query_heads * self.head_dim
     }
 
@@ -90,7 +90,7 @@ pub(super) struct Offsets {
 
 impl Offsets {
     /// Adds an array of `count` values, and returns its offset in bytes.
-    pub fn add<T>(&mut self, count: usize) -> usize {
+    pub(crate) fn add<T>(&mut self, count: usize) -> usize {
         let offset = self.bytes.next_multiple_of(ALIGNMENT);
         self.bytes = offset + count * size_of::<T>();
         offset
@@ -105,7 +105,7 @@ pub(super) struct Upload {
 
 impl Upload {
     /// Adds an array, and returns its offset in bytes.
-    pub fn add<T: Pod>(&mut self, values: &[T]) -> usize {
+    pub(crate) fn add<T: Pod>(&mut self, values: &[T]) -> usize {
         let offset = self.bytes.len().next_multiple_of(ALIGNMENT);
         self.bytes.resize(offset, 0);
         self.bytes.extend_from_slice(bytemuck::cast_slice(values));

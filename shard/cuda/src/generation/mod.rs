@@ -39,7 +39,7 @@ pub use gpu::{GenerationGpu, GpuSet};
 pub(crate) use inputs::MAX_GRAPH_ROWS;
 pub use kernels::{kernel_names, text};
 pub use placement::{Parallelism, Placement, Share};
-pub use slice::Slice;
+pub(crate) use slice::Slice;
 
 use crate::DeviceError;
 use obelysk_model::infer::int16::accelerator::GenerationError;

@@ -21,7 +21,7 @@ pub(super) struct GateLayout {
 }
 
 impl GateLayout {
-    pub fn new(
+    pub(crate) fn new(
         offsets: &mut Offsets,
         model: &Int16Model,
         spec: &Int16Layer,
@@ -36,7 +36,7 @@ impl GateLayout {
 
 impl LayerWeights<'_> {
     /// Uploads the gate of these inputs of the output projection.
-    pub fn output_gate(
+    pub(crate) fn output_gate(
         &self,
         to: &mut Uploader<'_>,
         layout: &GateLayout,

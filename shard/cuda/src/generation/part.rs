@@ -57,7 +57,7 @@ pub(super) struct Part {
 impl Part {
     /// Assigns shares of the same segments to GPUs, which must be those of `set` if there are
     /// several. The weights are uploaded when they are first needed.
-    pub fn new(
+    pub(crate) fn new(
         model: &Int16Model,
         gpus: &[GenerationGpu],
         shares: &[Share],
@@ -84,16 +84,16 @@ impl Part {
         })
     }
 
-    pub const fn is_sliced(&self) -> bool {
+    pub(crate) const fn is_sliced(&self) -> bool {
         self.set.is_some()
     }
 
-    pub fn is_resident(&self, segment: usize) -> bool {
+    pub(crate) fn is_resident(&self, segment: usize) -> bool {
         self.weights.contains(segment)
     }
 
     /// Uploads a segment's weights, unless that would exceed generation's memory limit.
-    pub fn load(
+    pub(crate) fn load(
         &mut self,
         model: &Int16Model,
         source: &dyn Source,
@@ -111,7 +111,7 @@ impl Part {
 
     /// Returns whether the caches can grow by this many positions without displacing weights. The
     /// positions may be those of a new sequence.
-    pub fn has_room(&self, positions: usize) -> bool {
+    pub(crate) fn has_room(&self, positions: usize) -> bool {
         self.ranks.iter().enumerate().all(|(index, rank)| {
             let records = self.recurrent.layout(index);
             rank.has_room(positions, records.sequence_bytes(positions))
@@ -142,7 +142,7 @@ impl Part {
     }
 
     /// Fills the cache `to` with the first `positions` entries of `from`.
-    pub fn copy_cache(
+    pub(crate) fn copy_cache(
         &mut self,
         from: CacheId,
         to: CacheId,
@@ -161,7 +161,7 @@ impl Part {
     }
 
     /// Frees a cache.
-    pub fn release(&mut self, cache: CacheId) {
+    pub(crate) fn release(&mut self, cache: CacheId) {
         self.lengths.remove(&cache);
         self.recurrent.release(cache);
         for rank in &mut self.ranks {
@@ -214,7 +214,7 @@ impl Part {
     }
 
     /// Runs a pass whose indices have been checked. `receiver` gets nothing unless all GPUs succeed.
-    pub fn run(
+    pub(crate) fn run(
         &mut self,
         model: &Int16Model,
         source: &dyn Source,

@@ -80,7 +80,11 @@ struct BranchSums {
 
 impl Launcher<'_> {
     /// Runs one segment of the pass. The earlier ones must have been launched.
-    pub fn segment(&self, weights: &Buffer, layout: &SegmentLayout) -> Result<(), DeviceError> {
+    pub(crate) fn segment(
+        &self,
+        weights: &Buffer,
+        layout: &SegmentLayout,
+    ) -> Result<(), DeviceError> {
         let work = self.workspace;
         let segment = layout.segment;
         let first = work.inputs.shape.segments.start;
@@ -107,7 +111,7 @@ impl Launcher<'_> {
     }
 
     /// Launches a kernel, unless this GPU's slice leaves it nothing to do.
-    pub fn launch(
+    pub(crate) fn launch(
         &self,
         kernel: &'static str,
         grid: Grid,
@@ -120,12 +124,12 @@ impl Launcher<'_> {
     }
 
     /// Returns the address of an array of the workspace.
-    pub fn at(&self, offset: usize) -> Address {
+    pub(crate) fn at(&self, offset: usize) -> Address {
         self.buffer.at(offset)
     }
 
     /// Returns the address of the input of the next matrix product.
-    pub fn digits(&self) -> Address {
+    pub(crate) fn digits(&self) -> Address {
         self.at(self.workspace.digits)
     }
 
@@ -143,7 +147,7 @@ impl Launcher<'_> {
     }
 
     /// Returns the address at which kernels report one kind of overflow.
-    pub fn overflow(&self, kind: Overflow) -> Address {
+    pub(crate) fn overflow(&self, kind: Overflow) -> Address {
         let inputs = self.workspace.inputs;
         self.at(inputs.overflows + overflow::offset(kind, inputs.shape.rows))
     }
@@ -340,7 +344,11 @@ impl Launcher<'_> {
 
     /// Computes this GPU's terms of the [branch's sums](Self::branch_sums). They are zero if its
     /// slice of the matrix has no inputs.
-    pub fn project(&self, layer: &Layer<'_>, branch: &BranchLayout) -> Result<(), DeviceError> {
+    pub(crate) fn project(
+        &self,
+        layer: &Layer<'_>,
+        branch: &BranchLayout,
+    ) -> Result<(), DeviceError> {
         let columns = 2 * self.workspace.row_count;
         let planes = branch.projection.planes;
         self.multiply_into(
@@ -353,7 +361,7 @@ impl Launcher<'_> {
     }
 
     /// Multiplies `digits` by a matrix, into the workspace's accumulators.
-    pub fn multiply(
+    pub(crate) fn multiply(
         &self,
         weights: &Buffer,
         planes: Planes,

@@ -102,7 +102,7 @@ impl Share {
 
     /// Returns the slice of each segment.
     #[must_use]
-    pub const fn slice(&self) -> Slice {
+    pub(crate) const fn slice(&self) -> Slice {
         self.slice
     }
 

@@ -60,14 +60,14 @@ impl Rank {
 
     /// Returns whether the KV caches can grow by this many positions, and the records of delta slices
     /// by `record_bytes`, without displacing weights.
-    pub fn has_room(&self, positions: usize, record_bytes: usize) -> bool {
+    pub(crate) fn has_room(&self, positions: usize, record_bytes: usize) -> bool {
         let budget = self.gpu.info().budget;
         self.gpu.used_bytes() + positions.div_ceil(PAGE_POSITIONS) * self.page_bytes + record_bytes
             <= budget - budget / HEADROOM_DIVISOR
     }
 
     /// Copies the first `positions` entries of a cache to `to`, which must have the pages for them.
-    pub fn copy_cache(
+    pub(crate) fn copy_cache(
         &self,
         from: CacheId,
         to: CacheId,

@@ -23,7 +23,7 @@ pub(crate) enum Indices {
 
 impl Indices {
     /// Returns a range if the `indices` ascend without a gap.
-    pub fn new(indices: &[usize]) -> Self {
+    pub(crate) fn new(indices: &[usize]) -> Self {
         let first = indices.first().copied().unwrap_or(0);
         let range = first..first + indices.len();
         if indices.iter().copied().eq(range.clone()) {
@@ -32,26 +32,26 @@ impl Indices {
         Self::List(indices.iter().map(|&index| index as u32).collect())
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         match self {
             Self::Range(range) => range.len(),
             Self::List(list) => list.len(),
         }
     }
 
-    pub fn get(&self, position: usize) -> usize {
+    pub(crate) fn get(&self, position: usize) -> usize {
         match self {
             Self::Range(range) => range.start + position,
             Self::List(list) => list[position] as usize,
         }
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = usize> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = usize> {
         (0..self.len()).map(|position| self.get(position))
     }
 
     /// Returns these entries of `values`, of which missing ones are zero.
-    pub fn select(&self, values: &[i32]) -> Vec<i32> {
+    pub(crate) fn select(&self, values: &[i32]) -> Vec<i32> {
         let value = |index| values.get(index).copied().unwrap_or(0);
         self.iter().map(value).collect()
     }
@@ -131,13 +131,13 @@ impl<'a> Uploader<'a> {
         self.names.iter().position(|other| other == name)
     }
 
-    pub fn matrix(&self, name: &str) -> Option<&'a Matrix> {
+    pub(crate) fn matrix(&self, name: &str) -> Option<&'a Matrix> {
         self.weights.matrices.get(self.index_of(name)?)
     }
 
     /// Fills `planes` with these `inputs` of the given outputs of the named matrices, one matrix
     /// after the other. Names that the segment lacks are skipped.
-    pub fn stack(
+    pub(crate) fn stack(
         &mut self,
         planes: Planes,
         matrices: &[(&str, &Indices)],
@@ -166,7 +166,7 @@ impl<'a> Uploader<'a> {
     }
 
     /// Fills `planes` with these `inputs` of the first outputs of one matrix.
-    pub fn rows(
+    pub(crate) fn rows(
         &mut self,
         planes: Planes,
         name: &str,
@@ -180,7 +180,7 @@ impl<'a> Uploader<'a> {
     }
 
     /// Uploads an array, unless it is empty.
-    pub fn values(&self, offset: usize, values: &[i32]) -> Result<(), DeviceError> {
+    pub(crate) fn values(&self, offset: usize, values: &[i32]) -> Result<(), DeviceError> {
         if values.is_empty() {
             return Ok(());
         }

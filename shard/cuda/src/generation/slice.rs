@@ -15,7 +15,7 @@ pub(super) const TOKENS_PER_THREAD: usize = 4;
 
 /// One GPU's part of every layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Slice {
+pub(crate) struct Slice {
     index: usize,
     count: usize,
     heads: Fraction,
@@ -53,7 +53,7 @@ impl Fraction {
 
 impl Slice {
     /// The slice of a GPU that holds whole layers.
-    pub const WHOLE: Self = Self {
+    pub(crate) const WHOLE: Self = Self {
         index: 0,
         count: 1,
         heads: Fraction::ALL,
@@ -63,7 +63,7 @@ impl Slice {
     /// Returns the slices of `gpus` GPUs. They have about equal bytes, unless the heads of some
     /// outweigh all the channels of others.
     #[must_use]
-    pub fn all(model: &Int16Model, gpus: usize) -> Vec<Self> {
+    pub(crate) fn all(model: &Int16Model, gpus: usize) -> Vec<Self> {
         let kv_heads = model.kv_heads as usize;
         let heads = |index| Fraction::even(index, gpus);
         let head_counts: Vec<u64> = (0..gpus)
@@ -93,25 +93,25 @@ impl Slice {
 
     /// Returns whether this is the slice of the GPU that returns hidden states.
     #[must_use]
-    pub const fn is_first(self) -> bool {
+    pub(crate) const fn is_first(self) -> bool {
         self.index == 0
     }
 
     /// Returns the slice's KV heads, of a model that has `kv_heads`.
     #[must_use]
-    pub fn kv_heads(self, kv_heads: usize) -> Range<usize> {
+    pub(crate) fn kv_heads(self, kv_heads: usize) -> Range<usize> {
         self.heads.of(kv_heads, 1)
     }
 
     /// Returns the slice's channels of a feed-forward block, or of an expert, that has `inner`.
     #[must_use]
-    pub fn channels(self, inner: usize) -> Range<usize> {
+    pub(crate) fn channels(self, inner: usize) -> Range<usize> {
         self.channels.of(inner, self.unit(inner, 1))
     }
 
     /// Returns the slice's tokens of a vocabulary of this size.
     #[must_use]
-    pub fn tokens(self, vocab: usize) -> Range<usize> {
+    pub(crate) fn tokens(self, vocab: usize) -> Range<usize> {
         Fraction::even(self.index, self.count).of(vocab, self.unit(vocab, TOKENS_PER_THREAD))
     }
 

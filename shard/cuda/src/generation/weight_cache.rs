@@ -23,7 +23,7 @@ use std::sync::{Arc, Mutex, Weak};
 pub(super) struct SharedSegments(Arc<Mutex<BTreeMap<usize, Weak<ResidentSegment>>>>);
 
 impl SharedSegments {
-    pub fn get(&self, segment: usize) -> Option<Arc<ResidentSegment>> {
+    pub(crate) fn get(&self, segment: usize) -> Option<Arc<ResidentSegment>> {
         lock(&self.0).get(&segment)?.upgrade()
     }
 }
@@ -36,7 +36,7 @@ pub(super) struct WeightCache {
 }
 
 impl WeightCache {
-    pub const fn new(shared: SharedSegments) -> Self {
+    pub(crate) const fn new(shared: SharedSegments) -> Self {
         Self {
             segments: BTreeMap::new(),
             shared,
@@ -46,21 +46,21 @@ impl WeightCache {
 
     /// Returns the number of evictions so far. A graph from before an eviction must not run again,
     /// even while a prover keeps the old weights alive, because the prover may free them at any time.
-    pub const fn evictions(&self) -> u64 {
+    pub(crate) const fn evictions(&self) -> u64 {
         self.evictions
     }
 
-    pub fn contains(&self, segment: usize) -> bool {
+    pub(crate) fn contains(&self, segment: usize) -> bool {
         self.segments.contains_key(&segment)
     }
 
     /// Returns one slice of a segment that is resident.
-    pub fn buffer(&self, segment: usize, slice: usize) -> &Buffer {
+    pub(crate) fn buffer(&self, segment: usize, slice: usize) -> &Buffer {
         &self.segments[&segment].buffers[slice]
     }
 
     /// Allocates memory just before `next_segment` runs, and evicts weights until it fits.
-    pub fn allocate(
+    pub(crate) fn allocate(
         &mut self,
         gpu: &GenerationGpu,
         bytes: usize,
@@ -90,7 +90,7 @@ impl WeightCache {
     }
 
     /// Uploads every GPU's slice of a segment, unless it is resident.
-    pub fn load(
+    pub(crate) fn load(
         &mut self,
         ranks: &[Rank],
         model: &Int16Model,

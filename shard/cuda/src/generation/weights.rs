@@ -37,7 +37,12 @@ impl Planes {
     }
 
     /// Adds `count` matrices of a product, and returns the first.
-    pub fn repeated(offsets: &mut Offsets, inputs: usize, outputs: usize, count: usize) -> Self {
+    pub(crate) fn repeated(
+        offsets: &mut Offsets,
+        inputs: usize,
+        outputs: usize,
+        count: usize,
+    ) -> Self {
         Self {
             outputs,
             ..Self::new(offsets, count * outputs, stride(inputs))
@@ -45,7 +50,7 @@ impl Planes {
     }
 
     /// Returns one of the [repeated](Self::repeated) matrices.
-    pub const fn nth(self, index: usize) -> Self {
+    pub(crate) const fn nth(self, index: usize) -> Self {
         Self {
             offset: self.offset + index * 2 * self.outputs * self.stride,
             ..self
@@ -62,7 +67,7 @@ pub(super) struct Projection {
 }
 
 impl Projection {
-    pub fn new(offsets: &mut Offsets, inputs: usize, outputs: usize) -> Self {
+    pub(crate) fn new(offsets: &mut Offsets, inputs: usize, outputs: usize) -> Self {
         Self {
             planes: Planes::new(offsets, outputs, stride(inputs)),
             bias: offsets.add::<i32>(outputs),
@@ -86,14 +91,14 @@ pub(super) struct CapTable {
 }
 
 impl CapTable {
-    pub fn new(offsets: &mut Offsets, cap: SoftCap) -> Self {
+    pub(crate) fn new(offsets: &mut Offsets, cap: SoftCap) -> Self {
         Self {
             cap,
             offset: offsets.add::<[i32; 2]>(CAP_POINTS),
         }
     }
 
-    pub fn upload(&self, buffer: &Buffer) -> Result<(), DeviceError> {
+    pub(crate) fn upload(&self, buffer: &Buffer) -> Result<(), DeviceError> {
         let table = ScoreCapTable::new(self.cap);
         let half = CAP_POINTS as i32 / 2;
         let points: Vec<[i32; 2]> = (-half..half)
@@ -126,7 +131,7 @@ pub(super) struct SegmentLayout {
 }
 
 impl SegmentLayout {
-    pub fn new(model: &Int16Model, slice: Slice, segment: usize) -> Self {
+    pub(crate) fn new(model: &Int16Model, slice: Slice, segment: usize) -> Self {
         let size = Dimensions::of(model, slice);
         let offsets = &mut Offsets::default();
         let arrays = match segment.checked_sub(1).map(|layer| model.layers.get(layer)) {
@@ -161,7 +166,7 @@ impl SegmentLayout {
     }
 
     /// Uploads the slice of the segment's weights, whose sizes must have been checked.
-    pub fn upload(
+    pub(crate) fn upload(
         &self,
         uploader: &mut Uploader<'_>,
         model: &Int16Model,
@@ -213,7 +218,7 @@ pub(super) struct HeadChannels {
 }
 
 impl HeadChannels {
-    pub fn new(model: &Int16Model, size: Dimensions) -> Self {
+    pub(crate) fn new(model: &Int16Model, size: Dimensions) -> Self {
         let [queries, keys, values, mix] = channel_orders(model).map(|order| {
             let per_kv_head = order.len() / (model.kv_heads as usize).max(1);
             let own = &order[size.first_kv_head * per_kv_head..][..size.kv_heads * per_kv_head];
@@ -246,7 +251,7 @@ pub(super) struct Tables {
 
 impl Tables {
     /// Adds the tables to `upload`.
-    pub fn new(size: Dimensions, heads: &HeadChannels, upload: &mut Upload) -> Self {
+    pub(crate) fn new(size: Dimensions, heads: &HeadChannels, upload: &mut Upload) -> Self {
         let mut head_sources: Vec<u32> = Vec::new();
         for channels in &heads.qkv {
             let first = head_sources.len();

@@ -122,7 +122,7 @@ pub(super) struct Workspace<'a> {
 
 impl<'a> Workspace<'a> {
     /// Lays out a pass whose rows attend to `positions` positions in all.
-    pub fn new(
+    pub(crate) fn new(
         model: &Int16Model,
         slice: Slice,
         inputs: &'a InputLayout<'a>,
@@ -181,7 +181,7 @@ impl<'a> Workspace<'a> {
     }
 
     /// Returns the bytes of the residual stream after one of the pass's segments.
-    pub fn stream_after(&self, segment: usize) -> Range<usize> {
+    pub(crate) fn stream_after(&self, segment: usize) -> Range<usize> {
         let start = self.streams + saved_before(self.saved, segment) * self.stream_bytes;
         start..start + self.stream_bytes
     }
@@ -208,7 +208,7 @@ impl<'a> Workspace<'a> {
     }
 
     /// Returns the location of the state after a pass that does not end with the head.
-    pub fn last_state<'b>(&self, model: &Int16Model, buffer: &'b Buffer) -> DeviceState<'b> {
+    pub(crate) fn last_state<'b>(&self, model: &Int16Model, buffer: &'b Buffer) -> DeviceState<'b> {
         let last = self.inputs.shape.segments.end - 1;
         // The layer that follows a segment has the segment's number as its index.
         let shared_norm = model.shares_norm(last).then(|| {

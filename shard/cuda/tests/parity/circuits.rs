@@ -2,7 +2,7 @@
 //! (source), lookup table and sub-circuit (chip).
 
 use obelysk_model::infer::sample_batch;
-use obelysk_model::toy::{self, DecoderToy, Int16Toy, Prng};
+use obelysk_model::toy::{self, Int16Toy, Prng};
 use obelysk_model::{IntegerModel, infer};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment::Circuit;
@@ -10,35 +10,6 @@ use obelysk_protocol::circuit::{self, PublicInput, Sampling, Sequence, exp_table
 
 /// Prompt and completion lengths of the default test sequence.
 const SEQUENCE_LENGTHS: (u32, u32) = (3, 2);
-
-/// Returns toy int8 decoders that together cover every option.
-pub fn decoders() -> [DecoderToy; 2] {
-    let base_config = DecoderToy {
-        layers: 1,
-        ..DecoderToy::default()
-    };
-    [
-        DecoderToy {
-            seed: 1,
-            accumulators: 2,
-            group: 1,
-            kv_heads: 2,
-            head_dim: 12,
-            head_norm: true,
-            limbs: 2,
-            ..base_config
-        },
-        DecoderToy {
-            seed: 2,
-            group: 3,
-            head_dim: 24,
-            cap: true,
-            window: 3,
-            branch_norm: true,
-            ..base_config
-        },
-    ]
-}
 
 /// Gives the model commitment rows that are long enough for the CPU emulator to run quickly.
 pub fn with_long_rows(mut model: IntegerModel) -> IntegerModel {
@@ -50,11 +21,11 @@ pub fn with_long_rows(mut model: IntegerModel) -> IntegerModel {
     model
 }
 
-/// Returns a default toy int8 decoder with long commitment rows.
+/// Returns a default toy int16 decoder with long commitment rows.
 pub fn default_decoder(layers: usize) -> IntegerModel {
-    with_long_rows(toy::decoder(&DecoderToy {
+    with_long_rows(toy::int16(&Int16Toy {
         layers,
-        ..DecoderToy::default()
+        ..Int16Toy::default()
     }))
 }
 
@@ -130,7 +101,7 @@ pub fn input_with_lengths(model: &IntegerModel, lengths: &[(u32, u32)]) -> Publi
     }
 }
 
-/// Returns the circuits of all segments of a toy encoder and of the toy int8 and int16 decoders.
+/// Returns the circuits of all segments of a toy encoder and of the toy int16 decoders.
 pub fn circuits() -> Vec<Circuit> {
     let encoder = toy::model(3);
     let ids = vec![1, 2, 3];
@@ -143,12 +114,8 @@ pub fn circuits() -> Vec<Circuit> {
         },
         encoder,
     )];
-    let others = decoders()
-        .iter()
-        .map(toy::decoder)
-        .chain(int16_decoders().iter().map(toy::int16))
-        .collect::<Vec<_>>();
-    models.extend(others.into_iter().map(|m| (default_input(&m), m)));
+    let decoders = int16_decoders().map(|shape| toy::int16(&shape));
+    models.extend(decoders.map(|m| (default_input(&m), m)));
     let exp = exp_tables();
     let segment_circuits = |(input, m): &(PublicInput, IntegerModel)| -> Vec<Circuit> {
         (0..segment_count(&m.descriptor))

@@ -4,18 +4,21 @@
 use crate::circuits::{default_decoder, default_input, with_long_rows};
 use crate::devices::host;
 use crate::end_to_end::{TOY_SECURITY, prove_and_verify};
+use obelysk_cuda::estimate::SampleGroup;
+use obelysk_cuda::groups::form_group;
 use obelysk_cuda::{CudaBackend, Device as _};
 use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_model::{IntegerModel, WeightSource, preset};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
-use obelysk_protocol::transcript::Blake2s;
+use obelysk_protocol::transcript::{Blake2s, Digest};
 use obelysk_protocol::verifier::mode::Mode;
-use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_shard::job::LoadedModel;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::registration::{Codewords, register};
-use obelysk_test_gpu::counts::{SegmentCounts, prove_counted};
+use obelysk_test_gpu::counts::{CountedProof, SegmentCounts, count_groups, prove_counted};
+use obelysk_test_gpu::estimate::write_blank_tree;
 use obelysk_test_gpu::host::{Counts, Host};
 
 /// Registers and proves the model on the device. Returns the proof and each segment's counts.
@@ -35,42 +38,46 @@ pub fn prove_and_count(
         dir.path(),
         &|_| (),
     );
-    let (proof, counts) = prove_counted(
+    let counted = prove_counted(
         &backend,
         &LoadedModel::new(registered.unwrap(), model, dir.path().to_owned()),
         input,
     )
     .unwrap();
-    (proof.write(), counts)
+    (counted.proof.write(), counted.segments)
 }
 
-/// Returns a model with one layer of a preset and a 64-token vocabulary, together with an input of
-/// 1,024 tokens.
-pub fn one_layer(
-    preset: &str,
-    build_model: fn(&Shape, u64) -> RandomModel,
-) -> (IntegerModel, PublicInput) {
-    let random_model = build_model(
-        &Shape {
-            layers: 1,
-            vocab: 64,
-            ..Shape::from(&preset::named(preset).unwrap())
-        },
-        1,
-    );
+/// Counts the proof of 1,024 tokens for a model with one layer of Llama 3 8B, which is segment 1 and
+/// has a group of its own. The devices split every segment.
+pub fn count_llama_layer(devices: Vec<Host>) -> CountedProof<()> {
+    let shape = Shape {
+        layers: 1,
+        ..Shape::from(&preset::named("llama3-8b").unwrap())
+    };
+    let build = |shape: &Shape| Ok(RandomModel::int16(shape, 1).with_context(1025));
+    let sample = SampleGroup::new(&shape, 64, &build).unwrap();
+    let descriptor = sample.descriptor();
+    let blank = Registered {
+        descriptor: descriptor.clone(),
+        roots: vec![Some(Digest::default()); 3],
+        tables: None,
+        security: SecurityParams::standard(descriptor.blowup_log()),
+        manifest: [7; 32],
+        epoch: None,
+    };
+    let registered = blank.with_blank_groups(sample.groups()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    for group in 0..sample.groups().count() {
+        write_blank_tree(&registered, group, dir.path()).unwrap();
+    }
     // On a count-only device the head always predicts token 0.
     let input = PublicInput {
         ids: (0..1025).map(|i| i % 64).collect(),
         sequences: vec![Sequence::greedy(1024, 1)],
         output: Vec::new(),
     };
-    (
-        IntegerModel {
-            descriptor: random_model.descriptor().clone(),
-            weights: random_model.all().unwrap(),
-        },
-        input,
-    )
+    let model = LoadedModel::new(registered, sample, dir.path().to_owned());
+    count_groups(&form_group(devices).unwrap(), &model, &input).unwrap()
 }
 
 /// Uses a memory budget too small for the values of all segments, so some values are recomputed

@@ -4,29 +4,27 @@
 //! Interpreting a layer's proof takes seconds, so the emulator and the stand-in driver, which run
 //! the same PTX, share out the models, modes and groups. A real GPU proves the longer lists.
 
-use crate::circuits::{
-    decoders, default_input, input_with_lengths, int16_decoders, with_long_rows,
-};
+use crate::circuits::{input_with_lengths, int16_decoders, with_long_rows};
 use crate::devices::{LINK_NEVER_FAILS, gpu, group, host};
 use crate::hidden::assert_no_cpu_columns;
+use crate::layer_groups::GroupedJob;
 use obelysk_cuda::{CudaBackend, Device, DeviceError, attempt};
-use obelysk_model::toy::{self, Int16Toy};
+use obelysk_model::toy::{self, DecoderToy, Int16Toy};
 use obelysk_model::{IntegerModel, infer};
-use obelysk_protocol::circuit::descriptor::{Descriptor, Sections};
+use obelysk_protocol::circuit::descriptor::Sections;
 use obelysk_protocol::circuit::lists::{self, SequenceLists, TokenMask};
 use obelysk_protocol::circuit::{self, PublicInput, exp_tables, segment_count};
-use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::aggregate::verify_reduced;
 use obelysk_protocol::verifier::mode::Mode;
-use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
-use obelysk_shard::hiding;
+use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_shard::job::{Backend, LoadedModel};
 use obelysk_shard::kernels::simd::Simd;
-use obelysk_shard::local::{ProverDevice, prove_across_devices, prove_with_mode};
+use obelysk_shard::local::prove_with_mode;
 use obelysk_shard::registration::{Codewords, register_with_codewords};
 use obelysk_test_driver::is_active as is_stand_in;
 use obelysk_test_gpu::host::Host;
+use std::slice;
 
 /// Few queries and proof-of-work bits (`g_*`), so that toy proofs are fast. Not secure.
 pub const TOY_SECURITY: SecurityParams = SecurityParams {
@@ -37,7 +35,8 @@ pub const TOY_SECURITY: SecurityParams = SecurityParams {
     ..SecurityParams::standard(1)
 };
 
-/// Registers the model, proves the input, verifies the proof and returns its bytes.
+/// Registers the model without layer groups, proves the input, verifies the proof and returns its
+/// bytes.
 pub fn prove_and_verify<S: HashSuite, B: Backend>(
     backend: &B,
     model: &IntegerModel,
@@ -95,7 +94,7 @@ fn encoder(layers: usize) -> IntegerModel {
     )
 }
 
-/// A toy model with long commitment rows, and what to prove with it.
+/// A toy model with long commitment rows and without layer groups, and what to prove with it.
 struct Job {
     model: IntegerModel,
     input: PublicInput,
@@ -133,10 +132,6 @@ impl Job {
     }
 }
 
-fn int8_jobs() -> [Job; 2] {
-    decoders().map(|config| Job::decoder(toy::decoder(&config)))
-}
-
 fn int16_jobs() -> [Job; 2] {
     int16_decoders().map(|config| Job::decoder(toy::int16(&config)))
 }
@@ -154,12 +149,11 @@ fn sends(group: &CudaBackend<Host>) -> usize {
         .sum()
 }
 
-/// Asserts that the layers ran on the first device, as `layer_kernel` shows, and that all devices
-/// did work.
+/// Asserts that the layers ran on the first device, and that all devices did work.
 #[track_caller]
-fn assert_devices_used(group: &CudaBackend<Host>, layer_kernel: &str) {
+fn assert_devices_used(group: &CudaBackend<Host>) {
     assert!(
-        group.device().launched().contains(layer_kernel),
+        group.device().launched().contains("block_softmax"),
         "layers should run on the device"
     );
     for device in group.devices() {
@@ -184,24 +178,24 @@ fn assert_devices_used(group: &CudaBackend<Host>, layer_kernel: &str) {
 
 #[test]
 #[ignore = "long: the same proofs always run on the stand-in driver"]
-fn int16_decoder_proofs_on_the_emulator_match_the_cpu() {
+fn proofs_without_groups_on_the_emulator_match_the_cpu() {
     let Some(host) = host() else { return };
     let [sampled, greedy] = int16_jobs();
 
     let linked = shuffled_group(&host, 3, LINK_NEVER_FAILS);
     sampled.assert_matches_cpu(&linked, Mode::Aggregated);
     assert!(sends(&linked) > FAILING_COPY);
-    assert_devices_used(&linked, "block_softmax");
+    assert_devices_used(&linked);
 
     let failing = shuffled_group(&host, 4, FAILING_COPY);
     greedy.assert_matches_cpu(&failing, Mode::Sequential);
     assert_eq!(sends(&failing), FAILING_COPY - 1);
-    assert_devices_used(&failing, "block_softmax");
+    assert_devices_used(&failing);
 }
 
 #[test]
 #[ignore = "slow"]
-fn format_3_layers_run_on_the_device_and_match_the_cpu() {
+fn layers_with_one_witness_run_on_the_device_and_match_the_cpu() {
     let Some(host) = host() else { return };
     let mut model = with_long_rows(toy::int16(&Int16Toy {
         layers: 1,
@@ -213,23 +207,8 @@ fn format_3_layers_run_on_the_device_and_match_the_cpu() {
         .set_sections(&Sections::default().with_one_witness())
         .unwrap();
     let backend = CudaBackend::new(host.with_thread_order(3));
-    let input = default_input(&model);
-    let expected = prove_toy::<Blake2s, _>(
-        &Simd::default(),
-        &model,
-        &input,
-        Mode::Aggregated,
-        Codewords::Recomputed,
-    );
-    assert!(
-        prove_toy::<Blake2s, _>(
-            &backend,
-            &model,
-            &input,
-            Mode::Aggregated,
-            Codewords::Recomputed
-        ) == expected
-    );
+    GroupedJob::decoder(model, &[(3, 2)])
+        .assert_matches_cpu::<Blake2s, _>(slice::from_ref(&backend));
     assert!(
         backend.device().launched().contains("block_softmax"),
         "the layer ran on the CPU"
@@ -244,12 +223,10 @@ fn proof_of_a_layer_with_features_matches_the_cpu() {
         layers: 1,
         ..Int16Toy::default()
     };
-    let job = Job::decoder(toy::int16_with_features(
-        &config,
-        &[toy::all_features(&config)],
-    ));
+    let model = toy::int16_with_features(&config, &[toy::all_features(&config)]);
+    let job = GroupedJob::decoder(with_long_rows(model), &[SEQUENCE_LENGTHS]);
     let backend = CudaBackend::new(host.with_thread_order(3));
-    job.assert_matches_cpu(&backend, Mode::Aggregated);
+    job.assert_matches_cpu::<Blake2s, _>(slice::from_ref(&backend));
     let launched = backend.device().launched();
     assert!(launched.contains("claim_vectors") && launched.contains("route_tokens"));
 }
@@ -257,35 +234,21 @@ fn proof_of_a_layer_with_features_matches_the_cpu() {
 #[test]
 #[ignore = "long: interprets a whole proof"]
 fn proof_with_masks_matches_the_cpu() {
-    fn prove<B: Backend>(backend: &B, model: &IntegerModel) -> Vec<u8> {
-        let masks = [7, 8].map(|id| TokenMask::from_iter([id]));
-        let input = PublicInput {
-            ids: vec![3, 7, 8],
-            sequences: vec![circuit::Sequence::greedy(1, 2)],
-            output: lists::encode(&[SequenceLists::masked(masks.into())]),
-        };
-        let dir = tempfile::tempdir().unwrap();
-        let registered = register_with_codewords::<Blake2s, B>(
-            backend,
-            model,
-            TOY_SECURITY,
-            [7; 32],
-            dir.path(),
-            Codewords::Kept,
-            &|_| (),
-        );
-        let loaded =
-            LoadedModel::<Blake2s, B>::new(registered.unwrap(), model.clone(), dir.path().into());
-        let proved = prove_with_mode(backend, &loaded, &input, Mode::Aggregated, &|_, _, _| ());
-        proved.unwrap().0.write()
-    }
     let Some(host) = host() else { return };
     let model = with_long_rows(toy::int16(&Int16Toy {
         layers: 1,
         fraction: Some(24),
         ..Int16Toy::default()
     }));
-    assert!(prove(&CudaBackend::new(host), &model) == prove(&Simd::default(), &model));
+    let masks = [7, 8].map(|id| TokenMask::from_iter([id]));
+    let input = PublicInput {
+        ids: vec![3, 7, 8],
+        sequences: vec![circuit::Sequence::greedy(1, 2)],
+        output: lists::encode(&[SequenceLists::masked(masks.into())]),
+    };
+    let job = GroupedJob::new::<Blake2s>(model, input, &[2, 1]);
+    let expected = job.prove::<Blake2s, _>(&[Simd::default()]);
+    assert!(job.prove::<Blake2s, _>(&[CudaBackend::new(host)]) == expected);
 }
 
 #[test]
@@ -300,9 +263,8 @@ fn proof_of_a_long_text_matches_the_cpu() {
         positions: 600,
         ..Int16Toy::default()
     };
-    let mut job = Job::decoder(toy::int16(&config));
-    job.input = input_with_lengths(&job.model, &[(511, 2); 9]);
-    job.assert_matches_cpu(&CudaBackend::new(host), Mode::Aggregated);
+    GroupedJob::decoder(with_long_rows(toy::int16(&config)), &[(511, 2); 9])
+        .assert_matches_cpu::<Blake2s, _>(&[CudaBackend::new(host)]);
 }
 
 #[test]
@@ -313,97 +275,13 @@ fn proof_of_slices_matches_the_cpu() {
         layers: 3,
         ..Int16Toy::default()
     };
-    let job = Job::decoder(toy::int16_with_features(&config, &toy::slices(&config)));
-    job.assert_matches_cpu(&CudaBackend::new(host), Mode::Aggregated);
-}
-
-/// Asserts that a proof with hidden weights equals the CPU's, including its random masking symbols.
-fn assert_hidden_weights_match_cpu<D: Device>(backend: &CudaBackend<D>, security: SecurityParams) {
-    let mut model = toy::int16(&Int16Toy {
-        layers: 1,
-        hidden_weights: true,
-        ..Int16Toy::default()
-    });
-    if let Descriptor::Int16(d) = &mut model.descriptor {
-        // Rows must be long enough for the zero-knowledge masks (pads) of a short text.
-        d.row_log = 14;
-    }
-    let dir = tempfile::tempdir().unwrap();
-    let secret = Key::new([1; 32]);
-    let simd = Simd::default();
-    let descriptor = model.descriptor.clone();
-    let mut registered = Registered {
-        descriptor,
-        roots: Vec::new(),
-        tables: None,
-        security,
-        manifest: [7; 32],
-        epoch: Some([5; 16]),
-    };
-    let prover = hiding::HidingProver {
-        backend: &simd,
-        registered: &registered,
-        model: &model,
-        dir: dir.path(),
-        secret: &secret,
-    };
-    let roots = hiding::commit_weights::<Blake2s, _>(&prover, &|_| ()).unwrap();
-    registered.roots = roots;
-    let input = default_input(&model);
-    let job_key = Key::new([2; 32]);
-    let prover = hiding::HidingProver {
-        backend: &simd,
-        registered: &registered,
-        model: &model,
-        dir: dir.path(),
-        secret: &secret,
-    };
-    let expected = prover
-        .prove::<Blake2s>(&input, &job_key, &|_, _, _| ())
-        .unwrap()
-        .0;
-    let prover = hiding::HidingProver {
-        backend,
-        registered: &registered,
-        model: &model,
-        dir: dir.path(),
-        secret: &secret,
-    };
-    assert!(
-        prover
-            .prove::<Blake2s>(&input, &job_key, &|_, _, _| ())
-            .unwrap()
-            .0
-            .write()
-            == expected.write()
-    );
+    let model = toy::int16_with_features(&config, &toy::slices(&config));
+    GroupedJob::decoder(with_long_rows(model), &[SEQUENCE_LENGTHS])
+        .assert_matches_cpu::<Blake2s, _>(&[CudaBackend::new(host)]);
 }
 
 #[test]
-#[ignore = "long: proves without layer groups"]
-fn hidden_weight_proofs_on_the_emulator_match_the_cpu() {
-    if let Some(host) = host() {
-        let backend = CudaBackend::new(host.with_thread_order(3));
-        // The next test and the proof of hidden text have separate trees.
-        assert_hidden_weights_match_cpu(&backend, TOY_SECURITY.joint());
-        assert_no_cpu_columns(backend.device());
-    }
-}
-
-#[test]
-#[ignore = "long: proves without layer groups"]
-fn proofs_with_hidden_weights_on_a_gpu_are_equal() {
-    if let Some(gpu) = gpu() {
-        let backend = CudaBackend::new(gpu);
-        assert_hidden_weights_match_cpu(&backend, TOY_SECURITY);
-        if !is_stand_in() {
-            assert_hidden_weights_match_cpu(&backend, TOY_SECURITY.joint());
-        }
-    }
-}
-
-#[test]
-fn int16_decoder_proofs_on_a_gpu_match_the_cpu() {
+fn proofs_without_groups_on_a_gpu_match_the_cpu() {
     let Some(gpu) = gpu() else { return };
     let backend = CudaBackend::new(gpu);
     let jobs = int16_jobs();
@@ -420,25 +298,19 @@ fn int16_decoder_proofs_on_a_gpu_match_the_cpu() {
 
 #[test]
 #[ignore = "long: proves without layer groups"]
-fn toy_proofs_on_the_emulator_match_the_cpu() {
+fn proofs_without_groups_on_pooled_and_unlinked_devices_match_the_cpu() {
     let Some(host) = host() else { return };
-    let [first, second] = int8_jobs();
-
     let pooled = shuffled_group(&host, 2, LINK_NEVER_FAILS);
     pooled.enable_memory_pool();
     Job::encoder(1).assert_matches_cpu(&pooled, Mode::Aggregated);
     assert!(sends(&pooled) > FAILING_COPY);
     pooled.devices().for_each(assert_no_cpu_columns);
 
-    let failing = shuffled_group(&host, 4, FAILING_COPY);
-    first.assert_matches_cpu(&failing, Mode::Forked);
-    assert_eq!(sends(&failing), FAILING_COPY - 1);
-    assert_devices_used(&failing, "softmax");
-
+    let [_, greedy] = int16_jobs();
     let unlinked = shuffled_group(&host, 3, 0);
-    second.assert_matches_cpu(&unlinked, Mode::Forked);
+    greedy.assert_matches_cpu(&unlinked, Mode::Forked);
     assert_eq!(sends(&unlinked), 0);
-    assert_devices_used(&unlinked, "softmax");
+    assert_devices_used(&unlinked);
 }
 
 /// Asserts that a registration with joint trees, and its proof, equal the CPU's. The model has
@@ -477,19 +349,15 @@ fn joint_trees_match_the_cpu() {
 
 #[test]
 #[ignore = "long: proves without layer groups"]
-fn toy_proofs_on_a_gpu_match_the_cpu() {
+fn encoder_proofs_without_groups_on_a_gpu_match_the_cpu() {
     let Some(gpu) = gpu() else { return };
     let backend = CudaBackend::new(gpu);
     if is_stand_in() {
-        // The tests of NCCL prove int8 decoders on the stand-in.
         Job::encoder(1).assert_matches_cpu(&backend, Mode::Sequential);
         return;
     }
     for mode in MODES {
         Job::encoder(2).assert_matches_cpu(&backend, mode);
-    }
-    for job in int8_jobs() {
-        job.assert_matches_cpu(&backend, Mode::Forked);
     }
 }
 
@@ -523,43 +391,11 @@ fn poseidon_proof_matches_the_cpu() {
 #[ignore = "slow"]
 fn two_parallel_devices_match_the_cpu_or_return_a_device_error() {
     let Some(first) = host() else { return };
-    let model = encoder(1);
     let input = PublicInput::text(vec![1, 2, 3]);
-    let mode = Mode::Aggregated;
-    let expected = prove_toy::<Blake2s, _>(&Simd::default(), &model, &input, mode, Codewords::Kept);
-    let dir = tempfile::tempdir().unwrap();
-
-    let registered = register_with_codewords::<Blake2s, _>(
-        &Simd::default(),
-        &model,
-        TOY_SECURITY,
-        [7; 32],
-        dir.path(),
-        Codewords::Kept,
-        &|_| (),
-    )
-    .unwrap();
+    let job = GroupedJob::new::<Blake2s>(encoder(1), input, &[1, 2]);
+    let expected = job.prove::<Blake2s, _>(&[Simd::default()]);
     let prove_with = |second| {
-        let backends = [first.with_thread_order(1), second].map(CudaBackend::new);
-        let load = |_| {
-            LoadedModel::<Blake2s, _>::new(
-                registered.clone(),
-                model.clone(),
-                dir.path().to_path_buf(),
-            )
-        };
-        let loaded = [0, 1].map(load);
-        let workers: Vec<_> = backends
-            .iter()
-            .zip(&loaded)
-            .map(|(backend, model)| ProverDevice { backend, model })
-            .collect();
-        attempt(|| {
-            prove_across_devices(&workers, &input, mode, &|_, _, _| ())
-                .unwrap()
-                .0
-                .write()
-        })
+        job.try_prove::<Blake2s, _>(&[first.with_thread_order(1), second].map(CudaBackend::new))
     };
     assert!(prove_with(first.with_thread_order(2)).unwrap() == expected);
     assert!(matches!(
@@ -614,11 +450,17 @@ fn a_gpu_too_small_for_a_whole_segment_proves_it_in_tiles() {
 #[test]
 fn gpu_too_small_for_a_step_returns_an_error() {
     let Some(host) = host() else { return };
-    let model = toy::model(5);
-    let ids = PublicInput::text(vec![1, 2]);
+    let job = GroupedJob::new::<Blake2s>(toy::model(5), PublicInput::text(vec![1, 2]), &[2, 2]);
     let small_gpu = CudaBackend::new(host.with_budget(1 << 16));
-    let result = attempt(|| {
-        prove_toy::<Blake2s, _>(&small_gpu, &model, &ids, Mode::Forked, Codewords::Kept)
-    });
+    let result = job.try_prove::<Blake2s, _>(&[small_gpu]);
     assert!(matches!(result, Err(DeviceError::Full { .. })));
+}
+
+#[test]
+fn an_int8_decoder_is_refused_with_the_remedy() {
+    let job = GroupedJob::decoder(toy::decoder(&DecoderToy::default()), &[(3, 2)]);
+    let error = job.try_prove::<Blake2s, _>(&[CudaBackend::new(Host::counting())]);
+    let error = error.unwrap_err();
+    assert_eq!(error, DeviceError::Int8Decoder);
+    assert!(error.to_string().contains("--weights int16"), "{error}");
 }

@@ -2,16 +2,17 @@
 //! byte for byte.
 
 use crate::circuits::input_with_lengths;
-use crate::devices::host;
+use crate::devices::{gpu, host};
 use crate::end_to_end::TOY_SECURITY;
 use crate::segments::ALL_HIDDEN;
-use obelysk_cuda::CudaBackend;
+use obelysk_cuda::{CudaBackend, Device};
 use obelysk_model::IntegerModel;
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::masks::Key;
-use obelysk_protocol::transcript::Blake2s;
+use obelysk_protocol::transcript::{Blake2s, Digest};
+use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::text::TextOpening;
 use obelysk_shard::hiding::{self, HidingProver, ProofKeys, SharedKeys};
@@ -20,7 +21,7 @@ use obelysk_shard::kernels::simd::Simd;
 use obelysk_test_gpu::host::Host;
 use tempfile::TempDir;
 
-/// A toy model with hidden weights and biases, registered on the CPU.
+/// A toy model with hidden weights and biases, registered in two groups on the CPU.
 pub struct HiddenModel {
     pub model: IntegerModel,
     registered: Registered,
@@ -44,15 +45,17 @@ impl HiddenModel {
         if let Descriptor::Int16(descriptor) = &mut model.descriptor {
             descriptor.row_log = row_log;
         }
+        let blank = Registered {
+            descriptor: model.descriptor.clone(),
+            roots: vec![Some(Digest::default()); 3],
+            tables: None,
+            security,
+            manifest: [7; 32],
+            epoch: Some([secret; 16]),
+        };
+        let groups = Groups::from_sizes([2, 1]).unwrap();
         let mut hidden = Self {
-            registered: Registered {
-                descriptor: model.descriptor.clone(),
-                roots: Vec::new(),
-                tables: None,
-                security,
-                manifest: [7; 32],
-                epoch: Some([secret; 16]),
-            },
+            registered: blank.with_blank_groups(&groups).unwrap(),
             model,
             dir: tempfile::tempdir().unwrap(),
             secret: Key::new([secret; 32]),
@@ -94,22 +97,35 @@ pub fn assert_no_cpu_columns(device: &Host) {
     );
 }
 
-#[test]
-#[ignore = "slow"]
-fn proof_of_hidden_text_is_computed_on_the_device() {
-    let Some(host) = host() else { return };
+/// Compares a proof of hidden text with the CPU's, including its random masking symbols.
+fn assert_proof_matches_cpu<D: Device>(backend: &CudaBackend<D>) {
     let hidden = HiddenModel::new(1, 14);
     let mut input = input_with_lengths(&hidden.model, &[(2, 2)]);
     let keys = hidden.permit(&mut input);
-    let backend = CudaBackend::new(host.with_thread_order(3));
     let simd = Simd::default();
     let expected = hidden
         .prover(&simd)
         .prove_with_keys::<Blake2s>(&input, &keys, &|_, _, _| ());
     let actual = hidden
-        .prover(&backend)
+        .prover(backend)
         .prove_with_keys::<Blake2s>(&input, &keys, &|_, _, _| ());
     assert!(actual.unwrap().0.write() == expected.unwrap().0.write());
+}
+
+#[test]
+#[ignore = "long: the same proof always runs on the emulator"]
+fn proof_of_hidden_text_on_a_gpu_matches_the_cpu() {
+    if let Some(gpu) = gpu() {
+        assert_proof_matches_cpu(&CudaBackend::new(gpu));
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn proof_of_hidden_text_is_computed_on_the_device() {
+    let Some(host) = host() else { return };
+    let backend = CudaBackend::new(host.with_thread_order(3));
+    assert_proof_matches_cpu(&backend);
     assert_no_cpu_columns(backend.device());
     let launched = backend.device().launched();
     assert!(

@@ -6,7 +6,7 @@ use crate::end_to_end::TOY_SECURITY;
 use crate::hidden::assert_no_cpu_columns;
 use crate::rng::Rng;
 use obelysk_cuda::estimate::{GroupEvent, SampleGroup};
-use obelysk_cuda::{CudaBackend, Device, attempt};
+use obelysk_cuda::{CudaBackend, Device, DeviceError, attempt};
 use obelysk_model::infer::BatchGenerator;
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
 use obelysk_model::random_model::{RandomModel, Shape};
@@ -171,6 +171,14 @@ impl GroupedJob {
         }
     }
 
+    /// Registers a decoder with its head in a group of its own, for random prompts and completions
+    /// of these lengths.
+    pub fn decoder(model: IntegerModel, lengths: &[(u32, u32)]) -> Self {
+        let input = input_with_lengths(&model, lengths);
+        let sizes = [1 + model.descriptor.layer_count(), 1];
+        Self::new::<Blake2s>(model, input, &sizes)
+    }
+
     /// Registers two layers at rate 1/2. Their weights end inside a row, so a span pads them.
     pub fn two_layers(sizes: &[usize], has_experts: bool) -> Self {
         let shape = Int16Toy {
@@ -203,7 +211,15 @@ impl GroupedJob {
         )
     }
 
-    fn prove<S: HashSuite, B: Backend>(&self, backends: &[B]) -> Vec<u8> {
+    pub fn prove<S: HashSuite, B: Backend>(&self, backends: &[B]) -> Vec<u8> {
+        self.try_prove::<S, B>(backends).unwrap()
+    }
+
+    /// Returns the proof, or the error of the device that failed.
+    pub fn try_prove<S: HashSuite, B: Backend>(
+        &self,
+        backends: &[B],
+    ) -> Result<Vec<u8>, DeviceError> {
         let loaded: Vec<_> = backends.iter().map(|_| self.load::<S, B>()).collect();
         let devices = backends.iter().zip(&loaded);
         let devices: Vec<_> = devices
@@ -211,7 +227,7 @@ impl GroupedJob {
             .collect();
         let mode = self.registered.default_mode();
         let proved = attempt(|| prove_across_devices(&devices, &self.input, mode, &|_, _, _| ()));
-        proved.unwrap().unwrap().0.write()
+        Ok(proved?.unwrap().0.write())
     }
 
     pub fn assert_matches_cpu<S: HashSuite, D: Device>(&self, backends: &[CudaBackend<D>]) {

@@ -1,144 +1,37 @@
-//! Checks that layers and decoder heads computed on a device give the same columns, stacked rows
+//! Checks that layers computed on a device give the same columns, stacked rows
 //! (the committed columns, concatenated and cut into rows) and hidden state as the CPU's executor
 //! and witness generator.
 
-use crate::circuits::{decoders, input_with_lengths, int16_decoders};
-use crate::proof::to_tiles;
+use crate::circuits::{input_with_lengths, int16_decoders};
 use crate::rng::Rng;
+use crate::segments::resident_weights;
 use obelysk_cuda::{CudaBackend, Device};
-use obelysk_model::infer::decoder::{self as executor, positions_of, run};
-use obelysk_model::infer::padded_length;
-use obelysk_model::toy::{self, DecoderToy, Int16Toy};
-use obelysk_model::{IntegerModel, SegmentWeights, infer};
+use obelysk_model::infer;
+use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::circuit::segment::MatrixShape;
 use obelysk_protocol::circuit::{self, Circuit, PublicInput, exp_tables};
 use obelysk_protocol::field::{M31, P, signed};
-use obelysk_shard::kernels::CommitKernels;
 use obelysk_shard::kernels::layer::{
-    EncoderInput, HeadInput, Int16Input, LayerInput, LayerKernels, LayerValues,
+    EncoderInput, Int16Input, LayerKernels, LayerValues, WitnessInput,
 };
-use obelysk_shard::registration::weight_stack;
-use obelysk_shard::witness::decoder::{Trace, columns};
 use obelysk_shard::witness::{encoder, int16};
 
-/// Prompt and completion lengths that give 1, 2, 5 and 8 rows, with one sequence and with several.
-const SEQUENCE_LENGTHS: [&[(u32, u32)]; 4] = [
-    &[(1, 1)],
-    &[(1, 2)],
-    &[(2, 1), (2, 2)],
-    &[(3, 2), (1, 1), (2, 2)],
-];
-
-/// Returns toy models that together cover every option, every odd and even factor in the channel
-/// order, and a norm whose sums are split.
-fn models() -> Vec<IntegerModel> {
-    let base_config = DecoderToy {
-        layers: 1,
-        ..DecoderToy::default()
-    };
-    let others = [
-        DecoderToy {
-            layers: 2,
-            window: 2,
-            ..base_config
-        },
-        DecoderToy {
-            seed: 3,
-            group: 5,
-            kv_heads: 6,
-            head_norm: true,
-            cap: true,
-            ..base_config
-        },
-        DecoderToy {
-            seed: 4,
-            accumulators: 2,
-            group: 7,
-            kv_heads: 3,
-            head_dim: 10,
-            branch_norm: true,
-            width: 20,
-            ffn: 36,
-            ..base_config
-        },
-    ];
-    let mut models: Vec<IntegerModel> =
-        decoders().iter().chain(&others).map(toy::decoder).collect();
-    let mut wide = toy::decoder(&DecoderToy {
-        seed: 9,
-        group: 1,
-        ffn: 16,
-        vocab: 16,
-        limbs: 2,
-        width: 6144,
-        ..base_config
-    });
-    // Longer commitment rows, to suit columns of this width.
-    toy::decoder_mut(&mut wide).row_log = 12;
-    models.push(wide);
-    models
-}
-
-/// Checks int8 decoder layers and heads on the states of a real run and on random states.
-pub fn int8_layers<D: Device>(backend: &CudaBackend<D>) {
-    // Counts the random states that have a witness, and those that do not.
-    let mut rng = Rng::new(21);
-    let mut outcomes = [0, 0];
-    let [short @ .., longest] = SEQUENCE_LENGTHS;
-    for (model, short_lengths) in models().into_iter().zip(short.into_iter().cycle()) {
-        let descriptor = toy::decoder_of(&model);
-        // The models take turns with the short inputs. For the longest input, also test random
-        // states: small values, large values, and values that no layer can output.
-        let cases = if descriptor.width > 1000 {
-            vec![(short[0], &[][..])]
-        } else {
-            vec![(short_lengths, &[][..]), (longest, &[6, 20, 31][..])]
-        };
-        for (lengths, random_bits) in cases {
-            let input = input_with_lengths(&model, lengths);
-            let trace = run(&model, &input).unwrap();
-            for segment in 1..=descriptor.layers.len() {
-                let context = format!("{} {lengths:?} {segment}", descriptor.name);
-                let x = trace.segment_input(segment);
-                assert!(
-                    compare_layer(backend, &model, &input, segment, x, &context),
-                    "{context}: a real run must have a witness"
-                );
-                for bits in random_bits {
-                    let x: Vec<i32> = x.iter().map(|_| rng.next() as i32 >> (32 - bits)).collect();
-                    let has_witness = compare_layer(
-                        backend,
-                        &model,
-                        &input,
-                        segment,
-                        &x,
-                        &format!("{context}, {bits} bits"),
-                    );
-                    outcomes[usize::from(!has_witness)] += 1;
-                }
-            }
-            check_head(
-                backend,
-                &model,
-                &input,
-                trace.segment_input(descriptor.layers.len() + 1),
-            );
-        }
-    }
-    assert!(outcomes.iter().all(|&count| count > 5), "{outcomes:?}");
-}
+/// Prompt and completion lengths that give 1, 5 and 8 rows, with one sequence and with several.
+const SEQUENCE_LENGTHS: [&[(u32, u32)]; 3] =
+    [&[(1, 1)], &[(2, 1), (2, 2)], &[(3, 2), (1, 1), (2, 2)]];
 
 /// Checks encoder layers on the states of a real run and on random states, some of which no layer
 /// can output.
 pub fn encoders<D: Device>(backend: &CudaBackend<D>) {
     let mut rng = Rng::new(22);
     let tables = exp_tables();
-    for (seed, tokens, layers) in [(5, 1, 1), (5, 3, 1), (6, 8, 2)] {
+    // Three heads take a block each, and six share three blocks.
+    for (seed, tokens, layers, heads) in [(5, 1, 1, 3), (5, 3, 1, 6), (6, 8, 2, 3)] {
         let model = toy::model_with_shape(
             seed,
             toy::Shape {
                 layers,
+                heads,
                 ..toy::SMALL
             },
         );
@@ -152,10 +45,7 @@ pub fn encoders<D: Device>(backend: &CudaBackend<D>) {
         for (i, spec) in descriptor.layers.iter().enumerate() {
             let weights = &model.weights.segments[i + 1];
             let circuit = circuit::build(&model.descriptor, &tables, &input, i + 1).unwrap();
-            let on_device = backend.int8(tiled_weights(
-                weights,
-                (descriptor.tile_k_log.into(), descriptor.tile_n_log.into()),
-            ));
+            let on_device = resident_weights(backend, &model, i + 1);
             // `bits` is the size of the random values; 0 selects the real state.
             for bits in [0, 5, 15] {
                 let x: Vec<i16> = hidden
@@ -188,7 +78,9 @@ pub fn encoders<D: Device>(backend: &CudaBackend<D>) {
                     tables: &tables,
                     x: &wide,
                 };
-                let actual = backend.encoder_layer(layer, &on_device);
+                let actual = backend
+                    .segment_witness(WitnessInput::EncoderLayer(layer), Some(&on_device), None)
+                    .ok();
                 let context = format!("{} {tokens} {i}, {bits} bits", descriptor.name);
                 let expected_output: Vec<i32> =
                     trace.ffn.norm.u.iter().map(|&v| v.into()).collect();
@@ -225,9 +117,9 @@ pub fn int16_layers<D: Device>(backend: &CudaBackend<D>) {
     };
     let [first, second] = int16_decoders();
     for (toy, lengths) in [
-        (first, SEQUENCE_LENGTHS[3]),
+        (first, SEQUENCE_LENGTHS[2]),
         (second, SEQUENCE_LENGTHS[0]),
-        (second, SEQUENCE_LENGTHS[2]),
+        (second, SEQUENCE_LENGTHS[1]),
         (windowed, &[(100, 2), (30, 1)]),
     ] {
         let model = toy::int16(&toy);
@@ -240,7 +132,7 @@ pub fn int16_layers<D: Device>(backend: &CudaBackend<D>) {
             .last()
             .map_or(&run.embed.x, |t| &t.ffn.x);
         let circuit = circuit::build(&model.descriptor, &tables, &input, layer + 1).unwrap();
-        let on_device = backend.int8(weight_stack(&model.descriptor, &weights.matrices).bytes);
+        let on_device = resident_weights(backend, &model, layer + 1);
         let positions = infer::int16::positions_of(&input);
         // `bits` is the size of the random values; 0 selects the real state.
         for bits in if toy.window == 0 {
@@ -280,7 +172,13 @@ pub fn int16_layers<D: Device>(backend: &CudaBackend<D>) {
                 positions: &positions,
                 x: &x,
             };
-            let actual = backend.language_layer(layer_input, &on_device);
+            let actual = backend
+                .segment_witness(
+                    WitnessInput::Int16Layer(layer_input),
+                    Some(&on_device),
+                    None,
+                )
+                .ok();
             let context = format!("{} {lengths:?}, {bits} bits", descriptor.name);
             let has_witness = assert_same_columns(
                 &actual,
@@ -331,138 +229,6 @@ pub fn compressed_upload<D: Device>(backend: &CudaBackend<D>) {
             .eq(columns.iter().cloned())
     );
     assert!(witness.rows.to_host() == [columns[..6].concat(), vec![signed(0); 64]].concat());
-}
-
-/// Compares one layer with the CPU, and returns whether the state has a witness.
-fn compare_layer<D: Device>(
-    backend: &CudaBackend<D>,
-    model: &IntegerModel,
-    input: &PublicInput,
-    segment: usize,
-    x: &[i32],
-    context: &str,
-) -> bool {
-    let descriptor = toy::decoder_of(model);
-    let tables = exp_tables();
-    let spec = &descriptor.layers[segment - 1];
-    let weights = &model.weights.segments[segment];
-    let rows = input.rows();
-    let padded_len = padded_length(input.tokens());
-    let circuit = circuit::build(&model.descriptor, &tables, input, segment).unwrap();
-    let trace = executor::layer(descriptor, spec, weights, x, &rows, padded_len).unwrap();
-    let expected = columns(
-        descriptor,
-        &circuit,
-        Trace::Layer {
-            spec,
-            input: x,
-            trace: &trace,
-        },
-    );
-
-    let positions = positions_of(&rows, padded_len);
-    let layer = LayerInput {
-        decoder: descriptor,
-        spec,
-        circuit: &circuit,
-        tables: &tables,
-        positions: &positions,
-        x,
-    };
-    let logs = (
-        usize::from(descriptor.tile_k_log),
-        usize::from(descriptor.tile_n_log),
-    );
-    let actual = backend.layer(layer, &backend.int8(tiled_weights(weights, logs)));
-    if let Some(actual) = &actual {
-        assert!(actual.x.as_ref() == Some(&trace.ffn.x), "{context}");
-    }
-    assert_same_columns(
-        &actual,
-        expected.ok(),
-        descriptor.row_log,
-        &circuit,
-        context,
-    )
-}
-
-/// Checks the head after a real run, and checks that it gives no witness when other tokens are
-/// claimed.
-fn check_head<D: Device>(
-    backend: &CudaBackend<D>,
-    model: &IntegerModel,
-    input: &PublicInput,
-    x: &[i32],
-) {
-    let descriptor = toy::decoder_of(model);
-    let segment = model.weights.segments.len() - 1;
-    let checked = input.checked();
-    let weights = &model.weights.segments[segment];
-    let padded_len = padded_length(input.tokens());
-    let circuit = circuit::build(&model.descriptor, &exp_tables(), input, segment).unwrap();
-    let [rows, targets] = [
-        checked
-            .iter()
-            .map(|circuit| circuit.row)
-            .collect::<Vec<_>>(),
-        checked.iter().map(|circuit| circuit.target).collect(),
-    ];
-    let trace = executor::head(descriptor, weights, x, &rows, padded_len).unwrap();
-    let expected = columns(
-        descriptor,
-        &circuit,
-        Trace::Head {
-            input: x,
-            trace: &trace,
-            targets: &targets,
-        },
-    )
-    .unwrap();
-    let device_weights = backend.int8(tiled_weights(
-        weights,
-        (descriptor.tile_k_log.into(), descriptor.tile_n_log.into()),
-    ));
-    let actual = backend.head(
-        HeadInput {
-            decoder: descriptor,
-            circuit: &circuit,
-            checked: &checked,
-            x,
-        },
-        &device_weights,
-    );
-    let context = format!("{} head, {} rows", descriptor.name, rows.len());
-    assert!(
-        actual.as_ref().is_some_and(|actual| actual.x.is_none()),
-        "{context}"
-    );
-    assert!(assert_same_columns(
-        &actual,
-        Some(expected),
-        descriptor.row_log,
-        &circuit,
-        &context
-    ));
-    for other in [0, descriptor.vocab - 1] {
-        let mut checked = checked.clone();
-        let last_row = checked.last_mut().unwrap();
-        if last_row.target != other {
-            last_row.target = other;
-            let actual = backend.head(
-                HeadInput {
-                    decoder: descriptor,
-                    circuit: &circuit,
-                    checked: &checked,
-                    x,
-                },
-                &device_weights,
-            );
-            assert!(
-                actual.is_none(),
-                "{context}: the model does not continue with {other}"
-            );
-        }
-    }
 }
 
 /// Asserts that the device's columns equal the expected columns, or that both are absent. Returns
@@ -525,17 +291,4 @@ pub fn assert_same_columns<D: Device>(
         "{context}"
     );
     true
-}
-
-fn tiled_weights(weights: &SegmentWeights, tile_logs: (usize, usize)) -> Vec<i8> {
-    let (tile_k_log, tile_n_log) = tile_logs;
-    let shape = |m: &obelysk_model::Matrix| MatrixShape {
-        inputs: m.inputs,
-        outputs: m.outputs,
-    };
-    weights
-        .matrices
-        .iter()
-        .flat_map(|m| to_tiles(shape(m), &m.data, tile_k_log, tile_n_log))
-        .collect()
 }

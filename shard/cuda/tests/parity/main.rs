@@ -89,7 +89,7 @@ macro_rules! checks {
 }
 
 mod kernel_parity {
-    checks!(segments: int16_ends, int8_ends, hidden_weights, key_streams, runs);
+    checks!(segments: int16_ends, encoder_ends, hidden_weights, key_streams, runs);
     checks!(features: layers, capped_head; long: slices, blocks_of_rows);
     checks!(awkward_circuits: ragged_trees, range_checks, wide_chip, #[ignore = "slow"] long_tree, #[ignore = "slow"] long_chip);
     checks!(batches: vectors, sums, claims, weights);
@@ -104,7 +104,7 @@ mod kernel_parity {
     checks!(ceilings: rates);
     checks!(field: arithmetic);
     checks!(encoding: long_rows);
-    checks!(layers: compressed_upload; long: int8_layers, encoders, int16_layers);
+    checks!(layers: compressed_upload; long: encoders, int16_layers);
     checks!(tiles: weight_products, weight_symbols);
     checks!(proof: layouts, vectors, products, matrices, forwards, chips, claims; long: lookups);
 }

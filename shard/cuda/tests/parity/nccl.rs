@@ -3,9 +3,8 @@
 //!
 //! With `REQUIRE_NCCL=1`, a missing library fails the test instead of skipping it.
 
-use crate::circuits::{default_decoder, default_input};
+use crate::circuits::default_decoder;
 use crate::devices::available_or_skip;
-use crate::end_to_end::{TOY_SECURITY, prove_and_verify};
 use crate::layer_groups::GroupedJob;
 use crate::stand_in::{child_command, on_stand_in, open, real_or_stand_in, runs_on};
 use obelysk_cuda::gpu::libraries::Kind;
@@ -13,12 +12,7 @@ use obelysk_cuda::gpu::nccl::{Communicators, link, version};
 use obelysk_cuda::gpu::{Gpu, probe};
 use obelysk_cuda::{CudaBackend, Device as _, DeviceError, is_responsive};
 use obelysk_protocol::transcript::Blake2s;
-use obelysk_protocol::verifier::mode::Mode;
 use obelysk_shard::hidden_state::hidden_len;
-use obelysk_shard::job::LoadedModel;
-use obelysk_shard::kernels::simd::Simd;
-use obelysk_shard::local::{ProverDevice, prove_across_devices};
-use obelysk_shard::registration::{Codewords, register};
 use obelysk_test_driver::{Counts, LinkFault, Setting, StandIn};
 use obelysk_test_support::sample;
 
@@ -27,39 +21,10 @@ const TEST_COPIES: usize = 2;
 /// Bytes of those copies.
 const TEST_BYTES: usize = TEST_COPIES << 16;
 
-/// Proves a decoder with `layers` layers on these GPUs in parallel, and asserts that the proof
-/// equals the CPU's.
-fn assert_matches_cpu(gpus: &[CudaBackend<Gpu>], layers: usize) {
-    let model = default_decoder(layers);
-    let dir = tempfile::tempdir().unwrap();
-    let input = default_input(&model);
-    let simd = Simd::default();
-    let mode = Mode::Aggregated;
-    let registered =
-        register::<Blake2s, _>(&simd, &model, TOY_SECURITY, [7; 32], dir.path(), &|_| ()).unwrap();
-    let loaded = [0, 1].map(|_| {
-        LoadedModel::<Blake2s, _>::new(registered.clone(), model.clone(), dir.path().to_owned())
-    });
-    let workers: Vec<_> = gpus
-        .iter()
-        .zip(&loaded)
-        .map(|(backend, model)| ProverDevice { backend, model })
-        .collect();
-    let proof = prove_across_devices(&workers, &input, mode, &|_, _, _| ())
-        .unwrap()
-        .0
-        .write();
-    assert!(
-        proof
-            == prove_and_verify::<Blake2s, _>(
-                &simd,
-                &model,
-                &input,
-                TOY_SECURITY,
-                mode,
-                Codewords::Recomputed
-            )
-    );
+/// Proves a decoder of one layer on a group of GPUs, and asserts that the proof equals the CPU's.
+fn assert_matches_cpu(group: &CudaBackend<Gpu>) {
+    GroupedJob::decoder(default_decoder(1), &[(3, 2)])
+        .assert_matches_cpu::<Blake2s, _>(std::slice::from_ref(group));
 }
 
 fn open_linked(ordinals: [usize; 2]) -> [Gpu; 2] {
@@ -113,40 +78,21 @@ fn a_split_proof_on_two_gpus_matches_the_cpu() {
     }
     let group = split_between(gpus);
     let was_linked = is_linked(&group);
-    assert_matches_cpu(std::slice::from_ref(&group), 1);
+    assert_matches_cpu(&group);
     assert_eq!(is_linked(&group), was_linked);
-}
-
-#[test]
-#[ignore = "long: interprets a large proof"]
-fn segments_on_two_gpus_pass_their_states_through_nccl() {
-    // The ranks differ from the ordinals.
-    let machine = StandIn::default()
-        .with(Setting::Gpus, 3)
-        .with(Setting::OccupiedGpu, 1);
-    let counts = on_stand_in(&machine, || {
-        assert!(matches!(open(1), Err(DeviceError::Occupied { .. })));
-        assert_matches_cpu(&open_linked([2, 0]).map(CudaBackend::new), 2);
-    });
-    let Some(counts) = counts else { return };
-    let model = default_decoder(2);
-    let state_bytes = 4 * hidden_len(&model.descriptor, &default_input(&model));
-    // The hidden state after the embedding and each layer, and the rows of the second GPU's two
-    // segments.
-    let bytes = 3 * state_bytes + 2 * (16 << model.descriptor.row_log());
-    assert_eq!(
-        counts.get("bytes between GPUs"),
-        (TEST_BYTES + bytes) as u64
-    );
-    assert_all_communicators_closed(&counts);
 }
 
 #[test]
 #[ignore = "slow"]
 fn layer_groups_send_their_states_through_nccl_and_nothing_else() {
     let job = GroupedJob::two_layers(&[1, 2, 1], false);
-    let counts = on_stand_in(&two_gpus(), || {
-        job.assert_matches_cpu::<Blake2s, _>(&open_linked([0, 1]).map(CudaBackend::new));
+    // The ranks differ from the ordinals.
+    let machine = StandIn::default()
+        .with(Setting::Gpus, 3)
+        .with(Setting::OccupiedGpu, 1);
+    let counts = on_stand_in(&machine, || {
+        assert!(matches!(open(1), Err(DeviceError::Occupied { .. })));
+        job.assert_matches_cpu::<Blake2s, _>(&open_linked([2, 0]).map(CudaBackend::new));
     });
     let Some(counts) = counts else { return };
     let state_bytes = 4 * hidden_len(&job.registered.descriptor, &job.input);
@@ -265,7 +211,7 @@ fn a_link_that_breaks_later_is_closed_and_the_host_takes_over() {
     }
     let counts = on_stand_in(&breaking(LinkFault::HungCopy, 50), || {
         let group = split_between(open_linked([0, 1]));
-        assert_matches_cpu(std::slice::from_ref(&group), 1);
+        assert_matches_cpu(&group);
         assert!(!is_linked(&group), "the link should fail during the proof");
     });
     counts.iter().for_each(assert_all_communicators_closed);

@@ -3,21 +3,17 @@
 //! layer, when split over two emulated devices.
 
 use crate::devices::{LINK_NEVER_FAILS, group, host, real_gpu};
-use crate::end_to_end::prove_and_verify;
+use crate::layer_groups::GroupedJob;
 use obelysk_cuda::{CudaBackend, Device};
 use obelysk_model::IntegerModel;
 use obelysk_model::graph::decoder::FloatDecoder;
 use obelysk_model::import::import_model;
-use obelysk_model::infer::decoder::generate;
-
-use obelysk_model::quantise::{QuantiseOptions, quantise_int8};
-use obelysk_model::toy::{decoder_mut, decoder_of};
+use obelysk_model::infer::generate_batch;
+use obelysk_model::quantise::{QuantiseOptions, quantise_int16};
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::transcript::Blake2s;
-use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::SecurityParams;
-use obelysk_shard::kernels::simd::Simd;
-use obelysk_shard::registration::Codewords;
 use std::path::Path;
 
 /// Number of calibration tokens, enough to give integers of typical magnitude.
@@ -40,24 +36,27 @@ fn pocket(max_layers: usize) -> (IntegerModel, PublicInput) {
         .take(1)
         .map(<[u32]>::to_vec)
         .collect();
-    let mut model = quantise_int8(&graph, &chunks, &QuantiseOptions::default(), &|_, _| ())
+    let mut model = quantise_int16(&graph, &chunks, &QuantiseOptions::default(), &|_, _| ())
         .unwrap()
         .model;
-    let layers = &mut decoder_mut(&mut model).layers;
+    let Descriptor::Int16(decoder) = &mut model.descriptor else {
+        unreachable!("the model is an int16 decoder")
+    };
+    let layers = &mut decoder.layers;
     layers.truncate(max_layers);
     let first_cut_segment = 1 + layers.len();
     let segments = &mut model.weights.segments;
     segments.drain(first_cut_segment..segments.len() - 1);
     let mut ids = imported.tokenizer.encode(PROMPT).unwrap();
     let prompt = ids.len() as u32;
-    let completion_ids = generate(
-        decoder_of(&model),
+    let completions = generate_batch(
+        &model.descriptor,
         &model.weights,
-        &ids,
+        &[&ids],
         COMPLETION_TOKENS,
         &[],
-    )
-    .unwrap();
+    );
+    let completion_ids = completions.unwrap().concat();
     let completion = completion_ids.len() as u32;
     ids.extend(completion_ids);
     (
@@ -73,14 +72,10 @@ fn pocket(max_layers: usize) -> (IntegerModel, PublicInput) {
 fn assert_matches_cpu<D: Device>(backend: &CudaBackend<D>, max_layers: usize) {
     let (model, input) = pocket(max_layers);
     let security = SecurityParams::standard(model.descriptor.blowup_log());
-    let mode = Mode::Forked;
-    let codewords = Codewords::Recomputed;
-    let expected =
-        prove_and_verify::<Blake2s, _>(&Simd::default(), &model, &input, security, mode, codewords);
-    assert!(
-        prove_and_verify::<Blake2s, _>(backend, &model, &input, security, mode, codewords)
-            == expected
-    );
+    let sizes = [1 + model.descriptor.layer_count(), 1];
+    let mut job = GroupedJob::new::<Blake2s>(model, input, &sizes);
+    job.registered.security = security.joint();
+    job.assert_matches_cpu::<Blake2s, _>(std::slice::from_ref(backend));
 }
 
 #[test]

@@ -25,7 +25,7 @@ const MAX_WARP_INSTRUCTIONS: u64 = 6000;
 type Terms = Vec<(QM31, Vec<Source>)>;
 
 /// Returns the circuit of a layer, with its columns cut.
-fn layer_circuit(build_model: fn(&Shape, u64) -> RandomModel, tokens: u32) -> Circuit {
+fn layer_circuit(tokens: u32) -> Circuit {
     let shape = Shape {
         layers: 1,
         vocab: 64,
@@ -36,7 +36,7 @@ fn layer_circuit(build_model: fn(&Shape, u64) -> RandomModel, tokens: u32) -> Ci
         sequences: vec![Sequence::greedy(tokens, 1)],
         output: Vec::new(),
     };
-    let model = build_model(&shape, 1);
+    let model = RandomModel::int16(&shape, 1);
     let mut circuit = circuit::build(model.descriptor(), &exp_tables(), &input, 1).unwrap();
     let logs = circuit
         .columns
@@ -69,25 +69,20 @@ fn chips(circuit: &Circuit, rng: &mut Rng) -> BTreeMap<usize, Terms> {
     chips
 }
 
-/// Compares all rounds of the int16 and the int8 layer's chips with the reference backend.
+/// Compares all rounds of the layer's chips with the reference backend.
 pub fn llama_chips<D: Device>(backend: &CudaBackend<D>) {
     let mut rng = Rng::new(31);
-    // An int8 layer has the same monomials for any number of tokens.
-    for circuit in [
-        layer_circuit(RandomModel::int16, 1024),
-        layer_circuit(RandomModel::new, 8),
-    ] {
-        let columns = random_columns(backend, &circuit, &mut rng);
-        for (log, terms) in chips(&circuit, &mut rng) {
-            check_chip(
-                backend,
-                &circuit,
-                log.min(ROWS_LOG),
-                &terms,
-                &columns,
-                &mut rng,
-            );
-        }
+    let circuit = layer_circuit(1024);
+    let columns = random_columns(backend, &circuit, &mut rng);
+    for (log, terms) in chips(&circuit, &mut rng) {
+        check_chip(
+            backend,
+            &circuit,
+            log.min(ROWS_LOG),
+            &terms,
+            &columns,
+            &mut rng,
+        );
     }
 }
 
@@ -97,7 +92,7 @@ fn no_thread_walks_through_all_monomials_of_a_short_chip() {
     let tracer = Tracer::new(GpuSpec::named("h100").unwrap(), cache_folder()).unwrap();
     let backend = CudaBackend::new(tracer);
     let mut rng = Rng::new(32);
-    let circuit = layer_circuit(RandomModel::int16, 1024);
+    let circuit = layer_circuit(1024);
     let (_, columns) = random_columns(&backend, &circuit, &mut rng);
     let terms = &chips(&circuit, &mut rng)[&ROWS_LOG];
     assert!(terms.len() > 9000);

@@ -1,12 +1,12 @@
 //! Checks that a device computes every kind of segment by itself, with the CPU's columns: the
 //! embeddings, the heads, and the segments of hidden weights.
 
-use crate::circuits::{decoders, input_with_lengths, int16_decoders, with_long_rows};
+use crate::circuits::{input_with_lengths, int16_decoders, with_long_rows};
 use crate::counts::prove_and_count;
 use crate::devices::host;
-use crate::end_to_end::{TOY_SECURITY, prove_and_verify};
+use crate::end_to_end::TOY_SECURITY;
 use crate::hidden::assert_no_cpu_columns;
-use crate::layer_groups::{decoded_input, penalised_decoding};
+use crate::layer_groups::{GroupedJob, decoded_input, penalised_decoding};
 use crate::layers::assert_same_columns;
 use obelysk_cuda::estimate::DEFAULT_BUDGET_BYTES;
 use obelysk_cuda::{CudaBackend, Device};
@@ -17,12 +17,12 @@ use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::decoding::Decoding;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::lists::{self, SequenceLists};
+use obelysk_protocol::circuit::norm::NormShape;
 use obelysk_protocol::circuit::padded::Padded;
 use obelysk_protocol::circuit::{self, Circuit, PublicInput, Sampling, Sequence, exp_tables};
 use obelysk_protocol::field::{M31, QM31, ZERO};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::Blake2s;
-use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
 use obelysk_shard::kernels::layer::{
     Int16Input, LayerKernels, LayerValues, NoWitness, WitnessInput,
@@ -30,8 +30,8 @@ use obelysk_shard::kernels::layer::{
 use obelysk_shard::kernels::proof::ProofKernels as _;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::kernels::{CommitKernels, Masks};
-use obelysk_shard::registration::{Codewords, weight_stack};
-use obelysk_shard::witness::{self, decoder, encoder};
+use obelysk_shard::registration::weight_stack;
+use obelysk_shard::witness::{self, encoder};
 use obelysk_test_gpu::host::Host;
 
 /// The vocabulary of Llama 3.
@@ -279,34 +279,25 @@ pub const ALL_HIDDEN: HiddenParts = HiddenParts {
     completion: true,
 };
 
-/// Checks the embeddings of int8 decoders, and the embedding and the head of an encoder.
-pub fn int8_ends<D: Device>(backend: &CudaBackend<D>) {
-    let first_circuit = |model: &IntegerModel, input| {
-        circuit::build(&model.descriptor, &exp_tables(), input, 0).unwrap()
+/// Checks the embedding and the head of encoders. The second is so wide that its norm splits the
+/// sums of its limbs' products.
+pub fn encoder_ends<D: Device>(backend: &CudaBackend<D>) {
+    let wide = toy::Shape {
+        heads: 3,
+        head_dim: 2048,
+        layers: 0,
+        row_log: 12,
+        ffn: 64,
+        tile_logs: (6, 6),
+        ..toy::SMALL
     };
-    let models = decoders().map(|toy| toy::decoder(&toy));
-    let inputs = models
-        .each_ref()
-        .map(|model| input_with_lengths(model, &[(2, 2), (3, 1)]));
-    for (model, input) in models.iter().zip(&inputs) {
-        let decoder = toy::decoder_of(model);
-        let circuit = &first_circuit(model, input);
-        let trace = infer::decoder::run(model, input).unwrap().embed;
-        let expected = decoder::columns(decoder, circuit, decoder::Trace::Embed(&trace)).unwrap();
-        let weights = resident_weights(backend, model, 0);
-        let actual = backend.segment_witness(
-            WitnessInput::Int8Embedding {
-                decoder,
-                circuit,
-                input,
-            },
-            Some(&weights),
-            None,
-        );
-        assert_witness(actual, expected, Some(&trace.x), model, circuit);
+    assert!(NormShape::new(3 * 2048, 1 << 14).part_bits.is_some());
+    for shape in [toy::SMALL, wide] {
+        assert_encoder_ends_match(backend, &toy::model_with_shape(5, shape));
     }
+}
 
-    let model = &toy::model(5);
+fn assert_encoder_ends_match<D: Device>(backend: &CudaBackend<D>, model: &IntegerModel) {
     let Descriptor::Encoder(encoder) = &model.descriptor else {
         panic!("a toy encoder")
     };
@@ -399,22 +390,9 @@ fn sampled_proof_with_sparse_products_matches_the_cpu() {
         head_dim: 2,
         ..int16_decoders()[0]
     }));
-    let input = input_with_lengths(&model, &[(1, 3)]);
     let backend = CudaBackend::new(host.with_thread_order(3));
-    let mode = Mode::Forked;
-    let codewords = Codewords::Recomputed;
-    let expected = prove_and_verify::<Blake2s, _>(
-        &Simd::default(),
-        &model,
-        &input,
-        TOY_SECURITY,
-        mode,
-        codewords,
-    );
-    assert!(
-        prove_and_verify::<Blake2s, _>(&backend, &model, &input, TOY_SECURITY, mode, codewords)
-            == expected
-    );
+    GroupedJob::decoder(model, &[(1, 3)])
+        .assert_matches_cpu::<Blake2s, _>(std::slice::from_ref(&backend));
     assert!(backend.device().launched().contains("gather_runs"));
     assert_no_cpu_columns(backend.device());
 }

@@ -176,7 +176,6 @@ fn parity_tests_launch_every_kernel() {
         crate::continued::pages,
         crate::hybrid::slots,
         ceilings::rates,
-        layers::int8_layers,
         layers::encoders,
     ] {
         check(&backend);

@@ -290,7 +290,14 @@ pub(super) fn on_devices<T>(
             .map_err(|error| diagnose(error, &names.join(" or ")))
     });
     or_fall_back(on_gpus, devices.gpu_only, |error| {
-        host.note(&format!("the GPU failed, proving on the CPU: {error}"));
+        host.note(&match error {
+            Error::GpuFailed(DeviceError::Int8Decoder) => {
+                "int8 decoders are proved on the CPU; to use the GPU, register the model with \
+                 --weights int16"
+                    .to_owned()
+            }
+            _ => format!("the GPU failed, proving on the CPU: {error}"),
+        });
         prove_on(Vec::new(), 1)
     })
 }

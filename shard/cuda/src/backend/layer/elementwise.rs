@@ -10,13 +10,10 @@ use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::descriptor::Requant;
 
-/// Suffixes of the columns that a requantisation writes, for a single accumulator. `.v` is the
-/// rounding remainder together with the bits above 16, `.s` flags an overflow of 16 bits, `.c` is
-/// the value to which an overflow is clipped, and `.tau` is the rounded value wrapped to 16 bits.
+/// Suffixes of the columns that a requantisation writes. `.v` is the rounding remainder together
+/// with the bits above 16, `.s` flags an overflow of 16 bits, `.c` is the value to which an overflow
+/// is clipped, and `.tau` is the rounded value wrapped to 16 bits.
 const REQUANT_COLUMNS: [&str; 4] = [".v", ".s", ".c", ".tau"];
-/// The same for an accumulator in two limbs. `.r` is the remainder, `.d` rounds the high limb up,
-/// `.h` is the result minus the shifted high limb, and `.top` is the result's bits above 16.
-const REQUANT_LIMB_COLUMNS: [&str; 7] = [".r", ".d", ".h", ".top", ".s", ".c", ".tau"];
 
 impl<D: Device> ForwardPass<'_, D> {
     /// Allocates an uninitialised array of `len` cells.
@@ -79,13 +76,13 @@ impl<D: Device> ForwardPass<'_, D> {
         }
     }
 
-    /// Converts `x` into the 16-bit inputs of a matrix product. Each further 8-bit limb adds matrix
-    /// columns.
-    pub(super) fn matrix_inputs(&self, x: &Cells<D>, limbs: usize) -> Buffer<D> {
-        self.limb_inputs(x, 1 << self.token_log(), limbs, 8)
+    /// Converts `x` into the 16-bit inputs of a matrix product over one block of rows.
+    pub(super) fn matrix_inputs(&self, x: &Cells<D>) -> Buffer<D> {
+        self.limb_inputs(x, 1 << self.token_log(), 1, 0)
     }
 
-    /// Like [`Self::matrix_inputs`], for any number of rows and for limbs of `bits` bits.
+    /// Like [`Self::matrix_inputs`], for any number of rows and for limbs of `bits` bits. Each
+    /// further limb adds matrix columns.
     pub(super) fn limb_inputs(
         &self,
         x: &Cells<D>,
@@ -107,17 +104,6 @@ impl<D: Device> ForwardPass<'_, D> {
         out
     }
 
-    /// Writes one column per limb: `{block}.0`, `{block}.1`, …
-    pub(super) fn write_limbs(
-        &mut self,
-        x: &Cells<D>,
-        blocks: &[String],
-        limb_count: usize,
-    ) -> Option<()> {
-        let suffixes: Vec<String> = (0..limb_count).map(|l| format!(".{l}")).collect();
-        self.write_columns(x, blocks, &suffixes)
-    }
-
     /// Writes `x` to the column `{block}{suffix}` of each block.
     pub(super) fn write_column(
         &mut self,
@@ -126,21 +112,6 @@ impl<D: Device> ForwardPass<'_, D> {
         suffix: &str,
     ) -> Option<()> {
         self.write_columns(x, blocks, &[suffix])
-    }
-
-    /// Writes the input of a matrix product, either as one column or as two limb columns.
-    pub(super) fn write_matrix_input(
-        &mut self,
-        x: &Cells<D>,
-        blocks: &[String],
-        suffix: &str,
-        limbs: u8,
-    ) -> Option<()> {
-        if limbs == 1 {
-            self.write_column(x, blocks, suffix)
-        } else {
-            self.write_columns(x, blocks, &[format!("{suffix}0"), format!("{suffix}1")])
-        }
     }
 
     /// Writes `x` as one limb column per suffix. With a single suffix, the column contains the
@@ -200,34 +171,6 @@ impl<D: Device> ForwardPass<'_, D> {
         Some(out)
     }
 
-    /// Like [`Self::round`], for accumulators in two limbs.
-    pub(super) fn round_limbs(
-        &mut self,
-        blocks: &[String],
-        exponent: u8,
-        acc: &Cells<D>,
-    ) -> Option<Cells<D>> {
-        let out = self.allocate_cells(acc.len / 2);
-        let targets = self.store.take_targets(
-            &column_names(blocks, &REQUANT_LIMB_COLUMNS),
-            REQUANT_LIMB_COLUMNS.len(),
-            out.len,
-        )?;
-        let [addresses, log] = targets.args();
-        let args = [
-            acc.arg(),
-            self.token_arg(),
-            Arg::U32(exponent.into()),
-            addresses,
-            log,
-            out.len_arg(),
-            out.arg(),
-        ];
-        self.backend
-            .launch_over("round_limbs", out.len as u64, &args);
-        Some(out)
-    }
-
     /// Requantises accumulators, writes all columns of the requantisation and returns the outputs.
     /// It rounds away `spec.e` bits to get `t^`, and then computes `floor((m t^ + b) / 2^k)` with
     /// the multipliers `m`, biases `b` and shift `k` of `spec`.
@@ -238,21 +181,19 @@ impl<D: Device> ForwardPass<'_, D> {
         acc: &Cells<D>,
     ) -> Option<Cells<D>> {
         let rounded = self.round(blocks, spec.e, acc)?;
-        let y = self.scale(&rounded, &spec.m, &spec.b, spec.k, None, None)?;
+        let y = self.scale(&rounded, &spec.m, &spec.b, spec.k, None)?;
         self.write_column(&y, blocks, ".y")?;
         Some(y)
     }
 
-    /// Computes `floor((multiplier x + bias) / 2^shift)` with per-channel multipliers and biases,
-    /// and adds `addend`. The bits that the shift drops are written to the column named by
-    /// `remainder`.
+    /// Computes `floor((multiplier x + bias) / 2^shift)` with per-channel multipliers and biases.
+    /// The bits that the shift drops are written to the column named by `remainder`.
     pub(super) fn scale(
         &mut self,
         x: &Cells<D>,
         multipliers: &[i32],
         biases: &[i32],
         shift: u8,
-        addend: Option<&Cells<D>>,
         remainder: Option<(&[String], &str)>,
     ) -> Option<Cells<D>> {
         if multipliers.len().min(biases.len()) << self.token_log() < x.len {
@@ -272,14 +213,12 @@ impl<D: Device> ForwardPass<'_, D> {
         let multipliers = self.upload_integers(multipliers);
         let biases = self.upload_integers(biases);
         let out = self.allocate_cells(x.len);
-        let addend = addend.map_or(Arg::Address(0), Cells::arg);
         let args = [
             x.arg(),
             multipliers.arg(),
             biases.arg(),
             self.token_arg(),
             Arg::U32(shift.into()),
-            addend,
             addresses,
             log,
             x.len_arg(),

@@ -1,16 +1,13 @@
-//! Computes the embedding segment of every kind of model on the GPU, from the token ids and the
+//! Computes the embedding segment of an encoder or an int16 decoder on the GPU, from the token ids and the
 //! resident weights.
 
 use super::gather::Selection;
 use super::int16::Int16Pass;
-use super::{Cells, ForwardPass, STREAM_LIMBS};
+use super::{Cells, ForwardPass};
 use crate::device::Device;
 use obelysk_model::weights::EmbedAxis;
 use obelysk_protocol::circuit::PublicInput;
-use obelysk_protocol::circuit::descriptor::{Decoder, Encoder, TypedToken};
-
-/// The base in which an int8 decoder's embedding is split into int8 matrices.
-const LIMB_BASE: u32 = 255;
+use obelysk_protocol::circuit::descriptor::{Encoder, TypedToken};
 
 impl<D: Device> ForwardPass<'_, D> {
     /// Runs an encoder's embedding and returns the hidden state after it.
@@ -38,49 +35,17 @@ impl<D: Device> ForwardPass<'_, D> {
         let sum = self.gather(&selections, 1 << self.token_log())?;
         self.write_column(&sum, &self.stream_blocks("embed"), ".a")?;
         let embed = &encoder.embed;
-        let x = self.rescale(&sum, &embed.scale, embed.shift, "norm", ".rho_w")?;
+        // Adding half of the divisor makes the shift round to the nearest integer.
+        let halves = vec![1 << embed.shift.checked_sub(1)?; embed.scale.len()];
+        let blocks = self.stream_blocks("norm");
+        let x = self.scale(
+            &sum,
+            &embed.scale,
+            &halves,
+            embed.shift,
+            Some((&blocks, ".rho_w")),
+        )?;
         self.layer_norm("norm", &x, embed.norm.eps)
-    }
-
-    /// Runs an int8 decoder's embedding and returns the residual stream after it.
-    pub(super) fn int8_embedding(
-        &mut self,
-        decoder: &Decoder,
-        input: &PublicInput,
-    ) -> Option<Cells<D>> {
-        let embed = &decoder.embed;
-        let rows = 1 << self.token_log();
-        let ids: Vec<u32> = input.rows().iter().map(|row| row.id).collect();
-        let limb = |limb: u32, factor: u32| Selection {
-            matrix: limb as usize,
-            factor,
-            inputs: ids.clone(),
-        };
-        let limbs = 0..u32::from(embed.limbs);
-        for l in limbs.clone() {
-            let values = self.gather(&[limb(l, 1)], rows)?;
-            self.write_column(&values, &self.stream_blocks("embed"), &format!(".a{l}"))?;
-        }
-        let weighted: Vec<Selection> = limbs.map(|l| limb(l, LIMB_BASE.wrapping_pow(l))).collect();
-        let sum = self.gather(&weighted, rows)?;
-        let x = self.rescale(&sum, &embed.scale, embed.shift, "x", ".rho")?;
-        self.write_limbs(&x, &self.stream_blocks("x"), STREAM_LIMBS)?;
-        Some(x)
-    }
-
-    /// Multiplies each channel by its scale and drops `shift` bits with rounding. They are written
-    /// to the columns with this name and suffix.
-    fn rescale(
-        &mut self,
-        x: &Cells<D>,
-        scales: &[i32],
-        shift: u8,
-        name: &str,
-        suffix: &str,
-    ) -> Option<Cells<D>> {
-        let halves = vec![1 << shift.checked_sub(1)?; scales.len()];
-        let blocks = self.stream_blocks(name);
-        self.scale(x, scales, &halves, shift, None, Some((&blocks, suffix)))
     }
 }
 

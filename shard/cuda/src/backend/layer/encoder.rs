@@ -3,10 +3,9 @@
 
 use super::attention::HeadLayout;
 use super::column_store::block_names;
-use super::norm::NormLayout;
 use super::{Cells, ForwardPass, STREAM_LIMBS};
 use crate::device::{Arg, Device};
-use obelysk_protocol::circuit::descriptor::{Encoder, Residual};
+use obelysk_protocol::circuit::descriptor::Residual;
 use obelysk_protocol::circuit::shape::Blocks;
 use obelysk_shard::kernels::layer::EncoderInput;
 
@@ -17,26 +16,6 @@ const CENTRED_COLUMNS: [&str; STREAM_LIMBS] = [".z0", ".z1", ".z2"];
 /// Column suffixes for a row's mean: its low 16 bits and its remaining bits, the sum of the centred
 /// row plus half the width, and the two carries between the limbs of that sum.
 const MEAN_COLUMNS: [&str; 5] = ["mu0", "mu1", "val", "k0", "k1"];
-
-impl HeadLayout {
-    /// Returns an encoder's head layout: heads are contiguous and use the same blocks as the hidden
-    /// state. Returns `None` if a block boundary would split a head.
-    fn for_encoder(encoder: &Encoder) -> Option<Self> {
-        let blocks = Blocks::of(encoder.width as usize);
-        let channels = encoder.head_dim.checked_ilog2()? as usize;
-        let fits = encoder.head_dim.is_power_of_two() && channels <= blocks.log;
-        let heads = || blocks.log - channels;
-        fits.then(|| Self {
-            heads_log: heads(),
-            channels_log: channels,
-            head_stride_log: channels,
-            channel_stride_log: 0,
-            parts: 1,
-            group_size: 1,
-            key_blocks: blocks.count,
-        })
-    }
-}
 
 impl<D: Device> ForwardPass<'_, D> {
     /// Loads the input hidden state, whose values must have 16 bits, and writes its columns.
@@ -50,15 +29,18 @@ impl<D: Device> ForwardPass<'_, D> {
         Some(hidden)
     }
 
+    /// Runs an encoder's layer and returns the hidden state after it.
     pub(super) fn encoder_layer(&mut self, input: &EncoderInput<'_>) -> Option<Cells<D>> {
         let spec = input.spec;
         let rows = 1usize << self.token_log();
-        let heads = HeadLayout::for_encoder(input.encoder)?;
+        let heads = HeadLayout::of(input.encoder)?;
         if self.circuit.visible.len() != rows {
             return None;
         }
         let hidden = self.load_encoder_input(input.x)?;
-        let acc = self.multiply_next(3, &self.matrix_inputs(&hidden, 1), rows)?;
+
+        // Queries, keys and values have the same input, so one launch multiplies all three.
+        let acc = self.multiply_next(3, &self.matrix_inputs(&hidden), rows)?;
         if acc.len != 3 * hidden.len {
             return None;
         }
@@ -73,34 +55,32 @@ impl<D: Device> ForwardPass<'_, D> {
             &spec.v,
             &acc.slice(2 * hidden.len, hidden.len),
         )?;
-        let scores = self.attention_scores(&q, &k, &heads);
-        let names = self.stream_blocks("score");
-        let scores = self.softmax(
-            &scores,
-            &names,
-            &self.stream_blocks("softmax"),
-            heads.heads_log,
-            input.tables,
-            spec.score_shift,
-        )?;
-        let mix = self.weighted_values(&scores, &v, &heads, &self.stream_blocks("mix"))?;
+        let mix = self.attention(input, &heads, &q, &k, &v)?;
         self.write_column(&mix, &self.stream_blocks("mix"), ".y")?;
         let attention_output = self.project_and_round("o", spec.o.e, &mix)?;
         let hidden =
             self.residual_norm("norm1", &spec.attn_residual, &hidden, &attention_output)?;
 
         let ffn_blocks = block_names("up", Blocks::of(input.encoder.ffn as usize).count);
-        let acc = self.multiply_next(1, &self.matrix_inputs(&hidden, 1), rows)?;
+        let acc = self.multiply_next(1, &self.matrix_inputs(&hidden), rows)?;
         let up = self.requantise(&ffn_blocks, &spec.up, &acc)?;
         let activated = self.activate(&ffn_blocks, &spec.activation, &up)?;
         let down = self.project_and_round("down", spec.down.e, &activated)?;
         self.residual_norm("norm2", &spec.ffn_residual, &hidden, &down)
     }
 
+    /// Applies an activation function through its table and writes the outputs as columns.
+    fn activate(&mut self, blocks: &[String], table: &[i16], x: &Cells<D>) -> Option<Cells<D>> {
+        let table: Vec<i32> = table.iter().map(|&v| v.into()).collect();
+        let out = self.apply_table(x, &table)?;
+        self.write_column(&out, blocks, ".g")?;
+        Some(out)
+    }
+
     /// Multiplies `x` by the next weight matrix and rounds the accumulators, without the final
     /// scaling step.
     fn project_and_round(&mut self, name: &str, exponent: u8, x: &Cells<D>) -> Option<Cells<D>> {
-        let acc = self.multiply_next(1, &self.matrix_inputs(x, 1), 1 << self.token_log())?;
+        let acc = self.multiply_next(1, &self.matrix_inputs(x), 1 << self.token_log())?;
         self.round(&self.stream_blocks(name), exponent, &acc)
     }
 
@@ -204,14 +184,7 @@ impl<D: Device> ForwardPass<'_, D> {
             &values,
             rows,
         )?;
-        let layout = NormLayout {
-            limbs: STREAM_LIMBS,
-            rows_log: self.token_log(),
-            blocks: 1,
-            channels: width,
-            parts: 1,
-        };
-        self.norm(&centred, &layout, &names, &[format!("{name}.row")], eps)
+        self.norm(name, &centred, eps)
     }
 
     /// Sums each limb over the channels of each row. The result lists all rows of the first limb,

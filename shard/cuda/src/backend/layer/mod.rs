@@ -12,7 +12,6 @@ mod embedding;
 mod encoder;
 mod findings;
 mod gather;
-mod head;
 mod hidden_text;
 mod int16;
 mod multiplicities;
@@ -33,14 +32,13 @@ use gather::HiddenBias;
 use int16::NewState;
 use obelysk_model::infer::int16::LayerState;
 use obelysk_protocol::circuit::Circuit;
-use obelysk_protocol::circuit::descriptor::{Accumulated, Branch, Decoder, Encoder, Int16Model};
+use obelysk_protocol::circuit::descriptor::{Encoder, Int16Model};
 use obelysk_protocol::circuit::segment::MatrixShape;
 use obelysk_protocol::circuit::shape::Blocks;
 use obelysk_protocol::field::{M31, signed};
 use obelysk_shard::kernels::groups::SpanKernels;
 use obelysk_shard::kernels::layer::{
-    EncoderInput, HeadInput, Int16Input, LayerInput, LayerKernels, LayerValues, NoWitness,
-    RandomRows, WitnessBuffers, WitnessInput,
+    LayerKernels, LayerValues, NoWitness, RandomRows, WitnessBuffers, WitnessInput,
 };
 use retained::RetainedSteps;
 use std::sync::Arc;
@@ -87,18 +85,6 @@ struct ModelLayout {
     tile_logs: (usize, usize),
     /// Number of base-256 digits per weight.
     weight_digits: usize,
-}
-
-impl From<&Decoder> for ModelLayout {
-    fn from(decoder: &Decoder) -> Self {
-        let tile_logs = (decoder.tile_k_log.into(), decoder.tile_n_log.into());
-        Self {
-            width: decoder.width as usize,
-            row_log: decoder.row_log.into(),
-            tile_logs,
-            weight_digits: 1,
-        }
-    }
 }
 
 impl From<&Encoder> for ModelLayout {
@@ -235,34 +221,6 @@ impl<D: Device> LayerKernels for CudaBackend<D> {
             },
         })
     }
-
-    fn layer(&self, input: LayerInput<'_>, weights: &Column<D>) -> Option<LayerValues<Self>> {
-        self.compute_segment(WitnessInput::Int8Layer(input), Some(weights), None)
-            .ok()
-    }
-
-    fn language_layer(
-        &self,
-        input: Int16Input<'_>,
-        weights: &Column<D>,
-    ) -> Option<LayerValues<Self>> {
-        self.compute_segment(WitnessInput::Int16Layer(input), Some(weights), None)
-            .ok()
-    }
-
-    fn head(&self, input: HeadInput<'_>, weights: &Column<D>) -> Option<LayerValues<Self>> {
-        self.compute_segment(WitnessInput::Int8Head(input), Some(weights), None)
-            .ok()
-    }
-
-    fn encoder_layer(
-        &self,
-        input: EncoderInput<'_>,
-        weights: &Column<D>,
-    ) -> Option<LayerValues<Self>> {
-        self.compute_segment(WitnessInput::EncoderLayer(input), Some(weights), None)
-            .ok()
-    }
 }
 
 impl<D: Device> ForwardPass<'_, D> {
@@ -271,33 +229,6 @@ impl<D: Device> ForwardPass<'_, D> {
     fn require_unset(&mut self, flag: &Buffer<D>) -> Option<()> {
         self.is_refuted = flag.read_words(0, 1)[0] != 0;
         (!self.is_refuted).then_some(())
-    }
-
-    /// Runs an int8 decoder layer and returns the residual stream after it.
-    fn layer(&mut self, input: &LayerInput<'_>) -> Option<Cells<D>> {
-        let decoder = input.decoder;
-        let spec = input.spec;
-        let rows = 1usize << self.token_log();
-        if input.x.len() != self.layout.width * rows || self.circuit.visible.len() != rows {
-            return None;
-        }
-        let x = self.load_input(input.x)?;
-        let normed = self.stream_norm("attn_norm", &x, spec.attn_norm.eps)?;
-        let mix = self.attention(input, &normed)?;
-        // `delta`, the odd factor of the head dimension, is the number of parts of a value head.
-        let attention_output = self.project_in_parts("o", spec.o, decoder.delta(), &mix)?;
-        let x = self.add_branch("attn", &spec.attn_branch, &x, &attention_output)?;
-        let normed = self.stream_norm("ffn_norm", &x, spec.ffn_norm.eps)?;
-        let ffn_hidden = self.gated_ffn(input, &normed)?;
-        let down = self.project_in_parts("down", spec.down, 1, &ffn_hidden)?;
-        self.add_branch("ffn", &spec.ffn_branch, &x, &down)
-    }
-
-    /// Loads the input residual stream and writes its columns.
-    fn load_input(&mut self, x: &[i32]) -> Option<Cells<D>> {
-        let x = self.input_state(x);
-        self.write_limbs(&x, &self.stream_blocks("input"), STREAM_LIMBS)?;
-        Some(x)
     }
 
     /// Returns the block names of an array as wide as the residual stream.
@@ -367,121 +298,5 @@ impl<D: Device> ForwardPass<'_, D> {
             retained.retain(&acc.data);
         }
         Some(acc)
-    }
-
-    /// Multiplies `x`, split into limbs, by a matrix stored in `parts` parts along its input
-    /// dimension, and rounds the sum.
-    fn project_in_parts(
-        &mut self,
-        name: &str,
-        spec: Accumulated,
-        parts: usize,
-        x: &Cells<D>,
-    ) -> Option<Cells<D>> {
-        let limbs = usize::from(spec.limbs);
-        let inputs = self.matrix_inputs(x, limbs);
-        let columns = limbs << self.token_log();
-        // This is the size of one part's inputs, at two bytes per limb.
-        let bytes = 2 * limbs * x.len / parts;
-        let acc = self.multiply_next(1, &inputs.slice(0, bytes), columns)?;
-        for part in 1..parts {
-            let partial = self.multiply_next(1, &inputs.slice(part * bytes, bytes), columns)?;
-            self.backend.launch_over(
-                "add_cells",
-                acc.len as u64,
-                &[partial.arg(), Arg::U32(0), acc.len_arg(), acc.arg()],
-            );
-        }
-        let names = self.stream_blocks(name);
-        if limbs == 1 {
-            self.round(&names, spec.e, &acc)
-        } else {
-            self.round_limbs(&names, spec.e, &acc)
-        }
-    }
-
-    /// Scales a branch's output, normalises it if the model requires that, and adds it to the
-    /// residual stream `x`.
-    fn add_branch(
-        &mut self,
-        name: &str,
-        spec: &Branch,
-        x: &Cells<D>,
-        branch_output: &Cells<D>,
-    ) -> Option<Cells<D>> {
-        let rounding_offsets = |shift: u8| vec![1 << (shift - 1); spec.mult.len()];
-        let normed = match &spec.norm {
-            None => None,
-            Some(norm) => {
-                let names = self.stream_blocks(&format!("{name}.y"));
-                let y = self.scale(
-                    branch_output,
-                    &norm.mult,
-                    &rounding_offsets(norm.shift),
-                    norm.shift,
-                    None,
-                    Some((&names, ".rho")),
-                )?;
-                self.write_limbs(&y, &names, STREAM_LIMBS)?;
-                Some(self.stream_norm(&format!("{name}.norm"), &y, norm.norm.eps)?)
-            }
-        };
-        let names = self.stream_blocks(&format!("{name}.x"));
-
-        let out = self.scale(
-            normed.as_ref().unwrap_or(branch_output),
-            &spec.mult,
-            &rounding_offsets(spec.shift),
-            spec.shift,
-            Some(x),
-            Some((&names, ".rho")),
-        )?;
-        self.write_limbs(&out, &names, STREAM_LIMBS)?;
-        Some(out)
-    }
-
-    /// Applies an activation function through its table and writes the outputs as columns.
-    fn activate(&mut self, blocks: &[String], table: &[i16], x: &Cells<D>) -> Option<Cells<D>> {
-        let table: Vec<i32> = table.iter().map(|&v| v.into()).collect();
-        let out = self.apply_table(x, &table)?;
-        self.write_column(&out, blocks, ".g")?;
-        Some(out)
-    }
-
-    /// Runs the gated feed-forward block up to the input of its down projection.
-    fn gated_ffn(&mut self, input: &LayerInput<'_>, normed: &Cells<D>) -> Option<Cells<D>> {
-        let spec = input.spec;
-        let ffn_blocks = Blocks::of(input.decoder.ffn as usize).count;
-        let acc = self.multiply_next(2, &self.matrix_inputs(normed, 1), 1 << self.token_log())?;
-        let half = acc.len / 2;
-        let gate = self.requantise(
-            &block_names("gate", ffn_blocks),
-            &spec.gate,
-            &acc.slice(0, half),
-        )?;
-        let gate = self.activate(&block_names("gate", ffn_blocks), &spec.activation, &gate)?;
-        let up = self.round(
-            &block_names("up", ffn_blocks),
-            spec.up.e,
-            &acc.slice(half, half),
-        )?;
-        let product = self.allocate_cells(up.len);
-        self.backend.launch_over(
-            "multiply_cells",
-            up.len as u64,
-            &[gate.arg(), up.arg(), up.len_arg(), product.arg()],
-        );
-        let hidden = self.round(
-            &block_names("product", ffn_blocks),
-            spec.product.e,
-            &product,
-        )?;
-        self.write_matrix_input(
-            &hidden,
-            &block_names("product", ffn_blocks),
-            ".h",
-            spec.down.limbs,
-        )?;
-        Some(hidden)
     }
 }

@@ -1,5 +1,6 @@
-//! Computes RMSNorm on the GPU, for the residual stream and for each query or key head.
+//! Computes an encoder's norm on the GPU, for values from which the mean is already subtracted.
 
+use super::super::launch::Buffer;
 use super::column_store::column_names;
 use super::{Cells, ForwardPass, STREAM_LIMBS};
 use crate::device::{Arg, Device};
@@ -19,86 +20,26 @@ const ROW_COLUMNS: [&str; 8] = [
 /// that shift, and the norm's output.
 const CELL_COLUMNS: [&str; 3] = [".xp", ".rho", ".u"];
 
-/// Layout of the rows in a norm's input, as described in `norm.cu`. The input has `parts` equal
-/// parts of `blocks` blocks each. One norm covers one row of one block across all parts, and each
-/// value has `limbs` limbs.
-pub(super) struct NormLayout {
-    pub(super) limbs: usize,
-    /// log2 of the number of rows per block.
-    pub(super) rows_log: usize,
-    pub(super) blocks: usize,
-    /// Number of channels per block in one part.
-    pub(super) channels: usize,
-    pub(super) parts: usize,
-}
-
 impl<D: Device> ForwardPass<'_, D> {
-    /// Normalises an array that has the shape of the residual stream.
-    pub(super) fn stream_norm(&mut self, name: &str, x: &Cells<D>, eps: u64) -> Option<Cells<D>> {
-        let channels = self.layout.width;
-        let layout = NormLayout {
-            limbs: STREAM_LIMBS,
-            rows_log: self.token_log(),
-            blocks: 1,
-            channels,
-            parts: 1,
-        };
-        self.norm(
-            x,
-            &layout,
-            &self.stream_blocks(name),
-            &[format!("{name}.row")],
-            eps,
-        )
-    }
-
-    /// Normalises `x`. `cell_blocks` names the blocks of the per-cell columns, and `row_blocks`
-    /// names the blocks of the per-row columns.
-    pub(super) fn norm(
-        &mut self,
-        x: &Cells<D>,
-        layout: &NormLayout,
-        cell_blocks: &[String],
-        row_blocks: &[String],
-        eps: u64,
-    ) -> Option<Cells<D>> {
-        let row_count = layout.blocks << layout.rows_log;
-        let limb_pairs = layout.limbs * (layout.limbs + 1) / 2;
-        if layout.parts * layout.channels * row_count != x.len {
+    /// Normalises each row of `x`, which has the shape of the hidden state, and writes the columns
+    /// of the norm with this name.
+    pub(super) fn norm(&mut self, name: &str, x: &Cells<D>, eps: u64) -> Option<Cells<D>> {
+        let rows = 1 << self.token_log();
+        if self.layout.width * rows != x.len {
             return None;
         }
-        let u64_arg = |n: usize| Arg::U64(n as u64);
-        let [limbs, row_log] = [layout.limbs, layout.rows_log].map(|n| Arg::U32(n as u32));
-        // Each sum takes 64 bits.
-        let sums = self.backend.zeros(2 * limb_pairs * row_count);
-        let threads_per_row = (SUM_THREADS / row_count).clamp(1, layout.parts * layout.channels);
-        let shape = [
-            u64_arg(layout.blocks),
-            u64_arg(layout.channels),
-            u64_arg(layout.parts),
-            u64_arg(threads_per_row),
-        ];
-        let args = [
-            x.arg(),
-            limbs,
-            row_log,
-            shape[0],
-            shape[1],
-            shape[2],
-            shape[3],
-            sums.arg(),
-        ];
-        self.backend
-            .launch_over("norm_sums", (row_count * threads_per_row) as u64, &args);
+        let sums = self.limb_product_sums(x, rows);
 
-        let row_columns = self.row_columns(row_blocks.first()?, layout.limbs);
+        // One thread per row joins the sums into the sum of squares, and finds the row's scale.
+        let row_block = format!("{name}.row");
+        let row_columns = self.row_columns(&row_block);
         let targets = self.store.take_targets(
-            &column_names(row_blocks, &row_columns.suffixes),
+            &column_names(&[row_block], &row_columns.suffixes),
             row_columns.suffixes.len(),
-            row_count,
+            rows,
         )?;
         let reciprocals = self.upload_integers(self.reciprocals()?);
-        let scales = self.allocate_cells(2 * row_count);
+        let scales = self.allocate_cells(2 * rows);
         let [words, onehots, digits, column_count] = [
             usize::from(row_columns.carries_by_word),
             row_columns.one_hot_count,
@@ -111,7 +52,6 @@ impl<D: Device> ForwardPass<'_, D> {
         let reciprocals = reciprocals.arg();
         let args = [
             sums.arg(),
-            limbs,
             words,
             eps,
             reciprocals,
@@ -120,14 +60,14 @@ impl<D: Device> ForwardPass<'_, D> {
             column_count,
             addresses,
             log,
-            u64_arg(row_count),
+            Arg::U64(rows as u64),
             scales.arg(),
         ];
-        self.backend
-            .launch_over("norm_rows", row_count as u64, &args);
+        self.backend.launch_over("norm_rows", rows as u64, &args);
 
+        // Every cell is then scaled by its row's shift and reciprocal.
         let targets = self.store.take_targets(
-            &column_names(cell_blocks, &CELL_COLUMNS),
+            &column_names(&self.stream_blocks(name), &CELL_COLUMNS),
             CELL_COLUMNS.len(),
             x.len,
         )?;
@@ -136,9 +76,7 @@ impl<D: Device> ForwardPass<'_, D> {
         let args = [
             x.arg(),
             scales.arg(),
-            row_log,
-            shape[0],
-            shape[1],
+            self.token_arg(),
             addresses,
             log,
             x.len_arg(),
@@ -146,6 +84,25 @@ impl<D: Device> ForwardPass<'_, D> {
         ];
         self.backend.launch_over("norm_cells", x.len as u64, &args);
         Some(out)
+    }
+
+    /// Sums the products of every pair of limbs over the channels of each of `rows` rows. The sums
+    /// have 64 bits, and are indexed by pair, then row.
+    pub(super) fn limb_product_sums(&self, x: &Cells<D>, rows: usize) -> Buffer<D> {
+        let pairs = STREAM_LIMBS * (STREAM_LIMBS + 1) / 2;
+        let sums = self.backend.zeros(2 * pairs * rows);
+        let channels = x.len / rows;
+        let threads_per_row = (SUM_THREADS / rows).clamp(1, channels);
+        let args = [
+            x.arg(),
+            Arg::U64(rows as u64),
+            Arg::U64(channels as u64),
+            Arg::U64(threads_per_row as u64),
+            sums.arg(),
+        ];
+        self.backend
+            .launch_over("norm_sums", (rows * threads_per_row) as u64, &args);
+        sums
     }
 
     /// Returns the reciprocal square roots from the circuit's own lookup table.
@@ -162,7 +119,8 @@ impl<D: Device> ForwardPass<'_, D> {
     }
 
     /// Lists the per-row columns, which depend on the norm's width.
-    fn row_columns(&self, block: &str, limbs: usize) -> RowColumns {
+    fn row_columns(&self, block: &str) -> RowColumns {
+        let limbs = STREAM_LIMBS;
         let has_column = |suffix: &String| self.store.contains(&format!("{block}{suffix}"));
         let numbered = |name: &str| {
             (0..)

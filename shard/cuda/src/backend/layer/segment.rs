@@ -8,10 +8,10 @@ use super::column_store::ColumnStore;
 use super::findings::Findings;
 use super::int16::Int16Pass;
 use super::{Cells, ForwardPass, ModelLayout};
-use crate::device::Device;
+use crate::device::{Device, DeviceError, abort_step};
 use bytemuck::cast_vec;
 use obelysk_model::infer::int16::accelerator::RangeMonitor;
-use obelysk_model::weights::{EmbedAxis, decoder_embed_shapes, int16_segment_shapes};
+use obelysk_model::weights::{EmbedAxis, int16_segment_shapes};
 use obelysk_protocol::circuit::segment::MatrixShape;
 use obelysk_protocol::circuit::short_block::ShortCircuit;
 use obelysk_protocol::circuit::{Circuit, Pass, TokenBlocks};
@@ -38,21 +38,14 @@ impl<'a> SegmentShape<'a> {
             circuit,
             matrices: circuit.matrices.clone(),
         };
-        // These circuits split some registered matrices into blocks of outputs.
-        let of_weights = |layout, circuit, shapes: Vec<(String, usize, usize)>| Self {
-            layout,
-            circuit,
-            matrices: shapes
+        // An int16 decoder's circuits split some registered matrices into blocks of outputs.
+        let int16 = |input: Int16Input<'a>, segment| Self {
+            layout: input.model.into(),
+            circuit: input.circuit,
+            matrices: int16_segment_shapes(input.model, segment)
                 .into_iter()
                 .map(|(_, inputs, outputs)| MatrixShape { inputs, outputs })
                 .collect(),
-        };
-        let int16 = |input: Int16Input<'a>, segment| {
-            of_weights(
-                input.model.into(),
-                input.circuit,
-                int16_segment_shapes(input.model, segment),
-            )
         };
         Some(match input {
             WitnessInput::EncoderEmbedding {
@@ -69,11 +62,6 @@ impl<'a> SegmentShape<'a> {
             WitnessInput::EncoderHead {
                 encoder, circuit, ..
             } => of_circuit(encoder.into(), circuit),
-            WitnessInput::Int8Embedding {
-                decoder, circuit, ..
-            } => of_weights(decoder.into(), circuit, decoder_embed_shapes(decoder)),
-            WitnessInput::Int8Layer(input) => of_circuit(input.decoder.into(), input.circuit),
-            WitnessInput::Int8Head(input) => of_circuit(input.decoder.into(), input.circuit),
             WitnessInput::Int16Embedding(input) => int16(input, 0),
             WitnessInput::Int16LayerPass(input, pass)
                 if input.layer == pass.layer && pass.layer < input.model.layers.len() =>
@@ -108,12 +96,17 @@ impl<D: Device> CudaBackend<D> {
         };
         let only_pass;
         let input = match input {
+            // The CPU would compute this segment only for the step to be aborted afterwards.
+            WitnessInput::Int8Embedding { .. }
+            | WitnessInput::Int8Layer(_)
+            | WitnessInput::Int8Head(_) => abort_step(DeviceError::Int8Decoder),
             WitnessInput::Int16Layer(input) => {
                 only_pass = Pass::whole(input.layer, input.input.tokens());
                 WitnessInput::Int16LayerPass(input, &only_pass)
             }
             _ => input,
         };
+        // An encoder's head has no weights.
         let no_weights;
         let weights = match weights {
             Some(weights) => weights,
@@ -125,6 +118,7 @@ impl<D: Device> CudaBackend<D> {
                 &no_weights
             }
         };
+        // The random rows of hidden weights are committed after the witness, in the same buffer.
         let spare_rows = random_rows.map_or(0, |_| FRESH_ROWS);
         let mut pass = SegmentShape::of(input)
             .and_then(|shape| ForwardPass::new(self, shape, weights, spare_rows))
@@ -137,6 +131,7 @@ impl<D: Device> CudaBackend<D> {
             }
             _ => None,
         };
+        // The caller treats the two failures differently: only refuted values can be the input's fault.
         match pass.run(input) {
             Some(output) => pass.finish(output, short, random_rows, monitor),
             None if pass.is_refuted => Err(NoWitness::Impossible),
@@ -188,11 +183,6 @@ impl<'a, D: Device> ForwardPass<'a, D> {
             }
             WitnessInput::EncoderLayer(input) => self.encoder_layer(&input).map(Output::State),
             WitnessInput::EncoderHead { x, .. } => self.load_encoder_input(x).map(|_| Output::End),
-            WitnessInput::Int8Embedding { decoder, input, .. } => {
-                self.int8_embedding(decoder, input).map(Output::State)
-            }
-            WitnessInput::Int8Layer(input) => self.layer(&input).map(Output::State),
-            WitnessInput::Int8Head(input) => self.head(&input).map(|()| Output::End),
             WitnessInput::Int16Embedding(input) if self.has_blocks_of(&input) => {
                 Int16Pass::new(self, input).embedding().map(Output::State)
             }

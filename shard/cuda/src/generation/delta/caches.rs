@@ -165,7 +165,7 @@ pub(in crate::generation) struct RecurrentCaches {
 }
 
 impl RecurrentCaches {
-    pub fn new(model: &Int16Model, shares: &[Share]) -> Self {
+    pub(crate) fn new(model: &Int16Model, shares: &[Share]) -> Self {
         let layout = |share: &Share| RecordLayout::new(model, share.slice(), &share.segments());
         Self {
             layouts: shares.iter().map(layout).collect(),
@@ -173,7 +173,7 @@ impl RecurrentCaches {
         }
     }
 
-    pub fn layout(&self, rank: usize) -> &RecordLayout {
+    pub(crate) fn layout(&self, rank: usize) -> &RecordLayout {
         &self.layouts[rank]
     }
 
@@ -182,7 +182,7 @@ impl RecurrentCaches {
     }
 
     /// Returns the most rows, up to `wanted`, after which a sequence can go on or be copied.
-    pub fn resumable_rows(&self, id: CacheId, wanted: usize) -> usize {
+    pub(crate) fn resumable_rows(&self, id: CacheId, wanted: usize) -> usize {
         let cache = self.caches.get(&id);
         cache.map_or(wanted, |cache| cache.retention.resumable(wanted))
     }
@@ -207,7 +207,7 @@ impl RecurrentCaches {
     }
 
     /// Fills the cache `to` with the resumable of the first `rows` rows of `from`.
-    pub fn copy(
+    pub(crate) fn copy(
         &mut self,
         from: CacheId,
         to: CacheId,
@@ -226,7 +226,7 @@ impl RecurrentCaches {
         Ok(())
     }
 
-    pub fn release(&mut self, id: CacheId) {
+    pub(crate) fn release(&mut self, id: CacheId) {
         self.caches.remove(&id);
     }
 
@@ -283,7 +283,11 @@ impl RecurrentCaches {
 
     /// Prepares the records of a pass. Each sequence's rows must be consecutive, and begin where it
     /// can resume. Its later rows are dropped.
-    pub fn plan(&mut self, rows: &[Row], allocate: Allocate<'_>) -> Result<PassPlan, DeviceError> {
+    pub(crate) fn plan(
+        &mut self,
+        rows: &[Row],
+        allocate: Allocate<'_>,
+    ) -> Result<PassPlan, DeviceError> {
         let mut plan = PassPlan::default();
         if !self.has_layers() {
             return Ok(plan);
@@ -392,7 +396,7 @@ impl RecurrentCaches {
     }
 
     /// Writes a plan into the upload of one rank, whose workspace is `buffer`.
-    pub fn encode(
+    pub(crate) fn encode(
         &self,
         plan: &PassPlan,
         rank: usize,
@@ -414,7 +418,7 @@ impl RecurrentCaches {
     }
 
     /// Adopts the records of a pass that has succeeded, and frees those that they replace.
-    pub fn finish(&mut self, plan: PassPlan) {
+    pub(crate) fn finish(&mut self, plan: PassPlan) {
         let sequences = plan.sequences.into_iter();
         (self.caches).extend(sequences.map(|sequence| (sequence.id, sequence.result)));
     }

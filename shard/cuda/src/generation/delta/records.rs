@@ -21,7 +21,7 @@ pub(crate) struct DeltaSize {
 }
 
 impl DeltaSize {
-    pub fn of(rule: &DeltaRule, slice: Slice) -> Self {
+    pub(crate) fn of(rule: &DeltaRule, slice: Slice) -> Self {
         let key_heads = rule.key_heads as usize;
         let groups = slice.kv_heads(key_heads);
         Self {
@@ -32,7 +32,7 @@ impl DeltaSize {
         }
     }
 
-    pub const fn value_heads(self) -> usize {
+    pub(crate) const fn value_heads(self) -> usize {
         self.groups * self.ratio
     }
 
@@ -41,24 +41,24 @@ impl DeltaSize {
     }
 
     /// Returns the number of query, key and value heads.
-    pub const fn all_heads(self) -> usize {
+    pub(crate) const fn all_heads(self) -> usize {
         2 * self.groups + self.value_heads()
     }
 
     /// Returns the number of outputs of the stacked projection: all channels, and two gates a head.
-    pub const fn outputs(self) -> usize {
+    pub(crate) const fn outputs(self) -> usize {
         self.all_heads() * self.dim + 2 * self.value_heads()
     }
 
     /// Returns the size of a state's record: the convolution's earlier inputs, and each head's clock
     /// and entries.
-    pub const fn state_bytes(self) -> usize {
+    pub(crate) const fn state_bytes(self) -> usize {
         (DeltaRule::TAPS - 1) * self.all_heads() * self.dim * size_of::<i16>()
             + self.value_heads() * (CLOCK_BYTES + self.dim * self.dim * size_of::<[i16; 2]>())
     }
 
     /// Returns the size of a row's record: its inputs and keys, and each head's clock and update.
-    pub const fn row_bytes(self) -> usize {
+    pub(crate) const fn row_bytes(self) -> usize {
         (self.all_heads() + self.groups) * self.dim * size_of::<i16>()
             + self.value_heads() * (CLOCK_BYTES + self.dim * size_of::<[i16; 2]>())
     }
@@ -79,7 +79,7 @@ pub(in crate::generation) struct RecordLayout {
 }
 
 impl RecordLayout {
-    pub fn new(model: &Int16Model, slice: Slice, segments: &Range<usize>) -> Self {
+    pub(crate) fn new(model: &Int16Model, slice: Slice, segments: &Range<usize>) -> Self {
         let mut layout = Self::default();
         for layer in layers_of(model, segments) {
             let Some(rule) = &model.layers[layer].features.delta_rule else {
@@ -98,7 +98,7 @@ impl RecordLayout {
     }
 
     /// Returns the most memory that the records of a sequence take until it has this length.
-    pub fn sequence_bytes(&self, positions: usize) -> usize {
+    pub(crate) fn sequence_bytes(&self, positions: usize) -> usize {
         let states = (positions / DeltaRule::CHUNK).min(Retention::MAX_STATES);
         states * self.state_bytes + DeltaRule::CHUNK * self.row_bytes
     }

@@ -65,7 +65,7 @@ pub(in crate::generation) struct Scratch {
 }
 
 impl Scratch {
-    pub fn new(
+    pub(crate) fn new(
         offsets: &mut Offsets,
         slice: Slice,
         layers: &[&Int16Layer],
@@ -133,7 +133,7 @@ pub(in crate::generation) struct RunLayout {
 }
 
 impl RunLayout {
-    pub fn new(offsets: &mut Offsets, shape: &PassShape) -> Self {
+    pub(crate) fn new(offsets: &mut Offsets, shape: &PassShape) -> Self {
         // Beside its whole chunks, a sequence may end one chunk and begin another.
         let max_runs = 2 * shape.sequences + shape.rows / DeltaRule::CHUNK;
         Self {

@@ -78,7 +78,7 @@ pub(in crate::generation) struct DeltaLayout {
 }
 
 impl DeltaLayout {
-    pub fn new(
+    pub(crate) fn new(
         offsets: &mut Offsets,
         model: &Int16Model,
         spec: &Int16Layer,

@@ -23,7 +23,7 @@ struct State {
 
 impl Barrier {
     /// Creates a closed barrier.
-    pub fn new(threads: usize) -> Self {
+    pub(crate) fn new(threads: usize) -> Self {
         Self {
             threads,
             state: Mutex::default(),
@@ -31,14 +31,14 @@ impl Barrier {
         }
     }
 
-    pub fn open(&self) {
+    pub(crate) fn open(&self) {
         let mut state = lock(&self.state);
         state.is_open = true;
         state.values.clear();
     }
 
     /// Releases the waiting threads, and all that come later.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         lock(&self.state).is_open = false;
         self.changed.notify_all();
     }

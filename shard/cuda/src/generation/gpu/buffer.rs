@@ -16,7 +16,7 @@ pub(super) struct LiveBuffers(Mutex<BTreeMap<u64, Arc<Range<u64>>>>);
 
 impl LiveBuffers {
     /// Returns a handle that lives as long as the buffer at this address, if there is one.
-    pub fn at(&self, address: u64) -> Option<Weak<Range<u64>>> {
+    pub(crate) fn at(&self, address: u64) -> Option<Weak<Range<u64>>> {
         let buffers = lock(&self.0);
         let (_, range) = buffers.range(..=address).next_back()?;
         range.contains(&address).then(|| Arc::downgrade(range))
@@ -48,7 +48,7 @@ impl Buffer {
         }
     }
 
-    pub const fn bytes(&self) -> usize {
+    pub(crate) const fn bytes(&self) -> usize {
         self.counted.bytes
     }
 
@@ -62,14 +62,14 @@ impl Buffer {
         offset.map_or(Address::NULL, |offset| self.at(offset))
     }
 
-    pub fn upload<T: Pod>(&self, offset: usize, values: &[T]) -> Result<(), DeviceError> {
+    pub(crate) fn upload<T: Pod>(&self, offset: usize, values: &[T]) -> Result<(), DeviceError> {
         let queued = self.allocation.upload(offset, bytemuck::cast_slice(values));
         self.is_settled.store(false, Ordering::Release);
         queued
     }
 
     /// Copies bytes from a buffer on any GPU, after that GPU's earlier work.
-    pub fn copy_from(
+    pub(crate) fn copy_from(
         &self,
         offset: usize,
         from: &Self,
@@ -107,7 +107,7 @@ impl Buffer {
     }
 
     /// Like [`Self::download`], but lends the words to `receive`, a piece at a time.
-    pub fn read_words(
+    pub(crate) fn read_words(
         &self,
         offset: usize,
         count: usize,
@@ -117,7 +117,11 @@ impl Buffer {
     }
 
     /// Waits for all earlier work, and returns `count` values from byte `offset`.
-    pub fn download<T: Pod>(&self, offset: usize, count: usize) -> Result<Vec<T>, DeviceError> {
+    pub(crate) fn download<T: Pod>(
+        &self,
+        offset: usize,
+        count: usize,
+    ) -> Result<Vec<T>, DeviceError> {
         let mut values = vec![T::zeroed(); count];
         self.allocation
             .download(offset, bytemuck::cast_slice_mut(&mut values))?;

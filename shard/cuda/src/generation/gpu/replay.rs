@@ -20,7 +20,7 @@ pub(super) struct Recordings {
 }
 
 impl Recordings {
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.recordings.clear();
     }
 

@@ -159,7 +159,7 @@ impl GpuSet {
 
     /// Returns whether the link has never failed.
     #[must_use]
-    pub fn is_up(&self) -> bool {
+    pub(crate) fn is_up(&self) -> bool {
         self.link.failure.get().is_none()
     }
 

@@ -35,7 +35,7 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    pub fn new(limits: TimeLimits, ranks: usize) -> Self {
+    pub(crate) fn new(limits: TimeLimits, ranks: usize) -> Self {
         Self {
             limits,
             ranks: vec![(0, Duration::ZERO); ranks],
@@ -45,7 +45,7 @@ impl Watchdog {
 
     /// Takes one look. A rank counts the starts and ends of its calls on the link, so an odd count
     /// means that it is inside one.
-    pub fn tick(&mut self, counts: impl Iterator<Item = u64>, has_failed: bool) -> Action {
+    pub(crate) fn tick(&mut self, counts: impl Iterator<Item = u64>, has_failed: bool) -> Action {
         if has_failed {
             self.since_failure += TICK;
             return match self.since_failure.checked_sub(CANCEL_TIME) {

@@ -148,8 +148,7 @@ fn modes_of_llama_3_70b_rank_as_their_bytes_suggest() {
     let model = random.descriptor().int16().unwrap();
     let segments = model.layers.len() + 2;
     let cut = |gpu: usize| gpu * segments / 8;
-    let stage =
-        |gpu| GenerationStage::new(cut(gpu)..cut(gpu + 1), 1, GenerationMode::PlainLaunches);
+    let stage = |gpu| GenerationStage::new(cut(gpu)..cut(gpu + 1), 1, GenerationMode::Pipeline);
     let relay = Link::new(1e-4, 1.25e9);
     let routes = [
         one_stage(model, 8, GenerationMode::TensorParallel),

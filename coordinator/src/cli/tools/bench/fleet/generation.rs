@@ -59,19 +59,6 @@ impl GenerationTimes {
         cpus.fold(gpus.unwrap_or_default(), Self::then)
     }
 
-    /// Estimates generation on the same GPUs if each node is a stage that the coordinator relays, and
-    /// launches its kernels one by one.
-    pub fn of_earlier_nodes(plan: &Plan<'_>) -> Option<Self> {
-        let units = &plan.job.workload.units;
-        let mut shares: Vec<_> = plan.shares().filter(|share| !share.is_empty()).collect();
-        shares.sort_by_key(|share| share.start);
-        let stages = shares.into_iter().map(|share| {
-            let segments = units[share.start].segments.start..units[share.end - 1].segments.end;
-            GenerationStage::new(segments, 1, GenerationMode::PlainLaunches)
-        });
-        Self::on_gpus(plan, stages.collect(), 1).filter(|_| plan.generates_on_gpus())
-    }
-
     /// Returns the time from the request to the last of `tokens` tokens.
     pub fn total(&self, tokens: u32) -> TimeRange {
         self.prefill + self.token * f64::from(tokens - 1)

@@ -3,7 +3,6 @@
 use super::capacity::Capacity;
 use super::coordinator::verify_s;
 use super::fit::{self, Needs, Shortage};
-use super::generation::GenerationTimes;
 use super::hardware::count;
 use super::plan::Plan;
 use super::projection::{Projection, link_workloads};
@@ -134,8 +133,6 @@ pub struct Report {
     proof_bytes: u64,
     pub(super) verify_core_seconds: f64,
     pub(super) capacity: Capacity,
-    /// Generation by relayed nodes that launch their kernels one by one, if they have memory for it.
-    earlier_nodes_seconds: Option<GenerationTimes>,
     dollars: Option<Rent>,
     /// The seconds of proving a run.
     projected_run: Option<RunReport<TimeRange>>,
@@ -167,7 +164,6 @@ impl Report {
             proof_bytes: proofs.iter().map(|proof| proof.proof_bytes).sum(),
             verify_core_seconds: proofs.iter().map(|proof| verify_s(proof)).sum(),
             capacity,
-            earlier_nodes_seconds: GenerationTimes::of_earlier_nodes(plan),
             dollars: rent,
             projected_run: projection.map(|it| it.report(plan)).transpose()?,
         })
@@ -304,16 +300,6 @@ impl Report {
             out.field(
                 "links",
                 format_args!("{links}, as the text is too long for one proof"),
-            );
-        }
-        if let Some(earlier) = self.earlier_nodes_seconds.filter(|_| out.verbose()) {
-            out.field(
-                "nodes of 0.2.0",
-                format_args!(
-                    "{} a token, and {} for the whole answer, if it fits them",
-                    earlier.token,
-                    earlier.total(plan.job.args.max_tokens) + times.prove
-                ),
             );
         }
     }

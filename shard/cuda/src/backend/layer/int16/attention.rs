@@ -309,6 +309,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         let names: Vec<String> = (0..groups).flat_map(pairs).collect();
         let suffixes = [&WEIGHT_COLUMNS[..], &[".sum"]].concat();
         let score_columns = self.take_targets(&names, &suffixes, scores.len)?;
+        // The softmax reads the capped scores, but the column of sums must hold the products.
         let (scores, uncapped) = match &attention.cap {
             Some(cap) => (
                 self.over(&(0..1)).soft_cap(cap, &names, &scores)?,
@@ -347,6 +348,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             query_columns.addresses.arg(),
             u64_arg(queries),
         ];
+        // The warps of a block share its queries' keys, so a short text needs fewer of them.
         let warps =
             (keys.len().div_ceil(SOFTMAX_KEYS_PER_WARP) as u32).min(THREADS_PER_BLOCK / WARP_SIZE);
         self.pass.backend.launch_grid(

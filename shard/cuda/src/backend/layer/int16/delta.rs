@@ -197,6 +197,8 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         let backend = self.pass.backend;
         let text = self.input.text();
         let mut slots = BTreeMap::new();
+        // A link hands on two slots. Each is its starting state, another of its parent's, or a new
+        // state that the kernels write when they reach its row.
         if let Some(plan) = SlotPlan::of(text) {
             let start = self.inherited_slot(rule, text.inherited())?;
             slots.insert(SlotSource::In, backend.page(&start));
@@ -231,6 +233,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
                 slot: slot.map_or(0, Buffer::address),
                 rows: [chunk.sequence.start as u32, chunk.sequence.end as u32],
                 position: chunk.position as u32,
+                // The state after a chunk is computed only if a later chunk or a slot reads it.
                 is_advanced: (chunk.has_successor || slot.is_some()).into(),
                 starts_at_cut: slot_after(index << chunk_log).is_some().into(),
                 unused: 0,

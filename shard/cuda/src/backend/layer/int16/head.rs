@@ -232,6 +232,7 @@ impl<D: Device> ForwardPass<'_, D> {
             .store
             .take_targets(&best_names, BEST_COLUMNS.len(), rows.len())?;
         let gap_blocks = block_names("gap", row_blocks * (tokens >> model.logit_log()));
+        // A scored row also proves its softmax sum, for which every gap needs two more columns.
         let is_scored = claims.iter().any(|claim| claim.mass.is_some());
         let table = is_scored.then(|| MassTable::new(model)).transpose().ok()?;
         let gap_columns: &[&str] = if is_scored {
@@ -245,6 +246,7 @@ impl<D: Device> ForwardPass<'_, D> {
             acc.len,
         )?;
         let bias = (!bias.is_empty()).then(|| self.upload_integers(bias));
+        // Sampling is a maximum over logits plus Gumbel noise, which the kernels generate from tables.
         let gumbel = rows
             .iter()
             .any(HeadRow::is_sampled)
@@ -258,6 +260,8 @@ impl<D: Device> ForwardPass<'_, D> {
             Arg::U64(rows.len() as u64),
         ];
 
+        // The claimed token should have its row's largest logit, so no search for the maximum is
+        // needed. The second kernel finds a false claim as a negative gap.
         let best = self.backend.buffer(size_of::<i64>() * rows.len());
         let args = [&logits[..], &best_targets.args(), &[best.arg()]].concat();
         self.backend

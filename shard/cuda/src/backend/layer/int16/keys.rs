@@ -18,7 +18,7 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    pub fn new(text: Text<'_>, window: u32, own: &VisibleKeys, token_log: usize) -> Self {
+    pub(crate) fn new(text: Text<'_>, window: u32, own: &VisibleKeys, token_log: usize) -> Self {
         let inherited = text.inherited();
         let inherited_keys = text.inherited_keys(window);
         // No row sees an earlier key than the first row does.
@@ -50,7 +50,7 @@ impl Keys {
         self.gap.end
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.page_keys() + self.blocks.rows()
     }
 

@@ -1,6 +1,5 @@
 //! Computes RMSNorms: of the residual stream, of projections, and of a branch's output.
 
-use super::super::STREAM_LIMBS;
 use super::super::column_store::{ColumnTargets, block_names, part_block_names};
 use super::{Cells, Int16Pass, NULL, optional_targets, u32_arg, u64_arg};
 use crate::device::Device;
@@ -11,9 +10,6 @@ use obelysk_protocol::circuit::int16::{SIGMA, reciprocals};
 
 // `features.cu` repeats these constants.
 const _: () = assert!(QkNorm::GAIN_LOG == 14 && PostNorm::LOW_LOG == 12);
-
-/// Target number of threads for a norm's sums over channels, across all rows.
-const SUM_THREADS: usize = 1 << 16;
 
 /// Returns the suffixes of a norm's per-row columns, in the order in which the `scale_rows` kernel
 /// writes them. `g` are the 32 base-4 digits of the row's sum of squares. That sum is divided by
@@ -193,22 +189,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     ) -> Normed<D> {
         let backend = self.pass.backend;
         let rows = self.rows();
-        // Six 64-bit sums per row.
-        let sums = backend.zeros(12 * rows);
-        let threads_per_row = (SUM_THREADS / rows).clamp(1, x.len / rows);
-        let [count, one, channels, threads_arg] =
-            [self.blocks.count, 1, x.len / rows, threads_per_row].map(u64_arg);
-        let args = [
-            x.arg(),
-            u32_arg(STREAM_LIMBS),
-            self.token_arg(),
-            count,
-            one,
-            channels,
-            threads_arg,
-            sums.arg(),
-        ];
-        backend.launch_over("norm_sums", (rows * threads_per_row) as u64, &args);
+        let sums = self.pass.limb_product_sums(x, rows);
         let [addresses, log] = optional_targets(targets);
         let kinds = u32_arg(targets.map_or(0, |targets| targets.kinds));
         let table = self.pass.upload_integers(&reciprocals().1);
