@@ -6,7 +6,7 @@ use std::io::Write as _;
 use mimalloc::MiMalloc;
 
 /// mimalloc, with a report of every failed allocation.
-pub struct ReportingAllocator;
+pub(crate) struct ReportingAllocator;
 
 #[inline]
 fn reported(pointer: *mut u8, bytes: usize) -> *mut u8 {

@@ -9,7 +9,7 @@ use obelysk_runtime::machine::{self, Memory};
 use std::time::Duration;
 
 /// The time between two decisions. It is longer than the pauses between the work items of a job.
-pub const INTERVAL: Duration = Duration::from_secs(30);
+pub(crate) const INTERVAL: Duration = Duration::from_secs(30);
 /// A process is busy if it used this much CPU time in an interval: a tenth of a core.
 const MIN_BUSY_TIME: Duration = Duration::from_secs(3);
 /// Memory is scarce if less than the total divided by this number is available.
@@ -17,7 +17,7 @@ const SCARCE_MEMORY_DIVISOR: u64 = 4;
 
 /// Starts a thread that calls `release` after each interval, unless the freed memory should stay.
 /// Returns whether the thread runs.
-pub fn watch(release: fn()) -> bool {
+pub(crate) fn watch(release: fn()) -> bool {
     // Returning pages does not help under such a limit, and a thread takes address space.
     if machine::has_address_space_limit() {
         return false;

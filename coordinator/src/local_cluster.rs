@@ -23,7 +23,6 @@ use obelysk_runtime::error::{ClusterError, Error, RequestError};
 use obelysk_runtime::host::Host;
 use obelysk_runtime::models::home::HomeFolder;
 use obelysk_runtime::models::model_folder::ModelFolder;
-use obelysk_runtime::proving::group_job::GroupJobSpec;
 use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::proving::nodes::Nodes;
 use obelysk_wire::Event;
@@ -195,17 +194,12 @@ impl LocalCluster {
 
     /// Proves one input. The coordinator has verified the result.
     pub fn prove(&self, host: &dyn Host, spec: &JobSpec) -> Result<JobResult, Error> {
-        self.run_job(host, &spec.clone().into(), DEFAULT_PRIORITY)
+        self.run_job(host, spec, DEFAULT_PRIORITY)
     }
 
-    fn run_job(
-        &self,
-        host: &dyn Host,
-        spec: &GroupJobSpec,
-        priority: u8,
-    ) -> Result<JobResult, Error> {
+    fn run_job(&self, host: &dyn Host, spec: &JobSpec, priority: u8) -> Result<JobResult, Error> {
         self.runtime.block_on(async {
-            let submitted = (self.handle()).submit_at(spec.encode(), spec.own.model, priority);
+            let submitted = (self.handle()).submit_at(spec.encode(), spec.model, priority);
             let mut job = (submitted.await)
                 .map_err(|refusal| RequestError::RefusedByNodes(refusal.to_string()))?;
             let mut watcher = host.watch_job(job.segments() as usize);
@@ -256,7 +250,7 @@ impl Nodes for LocalCluster {
         &self,
         host: &dyn Host,
         _: &ModelFolder,
-        job: &GroupJobSpec,
+        job: &JobSpec,
         priority: u8,
     ) -> Result<JobResult, Error> {
         self.run_job(host, job, priority)

@@ -15,7 +15,7 @@ use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::continued::is_continued;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_runtime::proving::group_job::GroupJobSpec;
+use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_sdk::CompressOptions;
 use obelysk_starknet::chain::Network;
 use obelysk_starknet::command::{
@@ -329,11 +329,10 @@ impl Destination for Submitter {
         let Some(model) = self.model(model) else {
             return Ok(None);
         };
-        let job = GroupJobSpec::decode(spec).map_err(|error| error.to_string())?;
-        if job.link.is_some() {
+        let spec = JobSpec::decode(spec).map_err(|error| error.to_string())?;
+        if spec.link.is_some() {
             return Err(NOT_CONTINUED.to_owned());
         }
-        let spec = job.own;
         let cost = if self.compressor_of(&model).is_some() {
             JobCost::compressed(&spec.input(), compressor::forecast_gas(&model, &spec)?)
         } else {

@@ -17,7 +17,6 @@ use obelysk_runtime::NodeSuite;
 use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::proving::local_prover;
-use obelysk_shard::registration::Codewords;
 use tempfile::TempDir;
 
 /// A registered model with a node's engine and the coordinator's checker for it.
@@ -33,9 +32,8 @@ impl Fixture {
         let security = SecurityParams::standard(model.descriptor.blowup_log());
         let dir = tempfile::tempdir().unwrap();
         model.save(dir.path(), None).unwrap();
-        let output = (dir.path(), Codewords::default());
         let registered =
-            local_prover::register(NodeSuite::ID, model, security, [7; 32], output, &|_| ())
+            local_prover::register(NodeSuite::ID, model, security, [7; 32], dir.path(), &|_| ())
                 .unwrap();
         std::fs::write(dir.path().join("registered.obr"), registered.write()).unwrap();
         let folder = ModelFolder::open::<NodeSuite>(dir.path()).unwrap();
@@ -50,13 +48,7 @@ impl Fixture {
     }
 
     fn spec(&self, ids: Vec<u32>, sequences: Vec<Sequence>) -> JobSpec {
-        JobSpec {
-            model: self.folder.id,
-            mode: MODE_FORKED,
-            ids,
-            sequences,
-            permit: None,
-        }
+        JobSpec::new(self.folder.id, MODE_FORKED, ids, sequences)
     }
 
     fn plan(&self, spec: &JobSpec) -> Result<u32, CheckError> {

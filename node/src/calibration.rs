@@ -64,13 +64,7 @@ pub fn spec(model: [u8; 32], number: u64) -> JobSpec {
     let ids = (0..TOKENS)
         .map(|_| random.range(0, SHAPE.vocab as i32 - 1).unsigned_abs())
         .collect();
-    JobSpec {
-        model,
-        mode: MODE_AGGREGATED,
-        ids,
-        sequences: Vec::new(),
-        permit: None,
-    }
+    JobSpec::new(model, MODE_AGGREGATED, ids, Vec::new())
 }
 
 /// Opens the registered calibration model in `folder`, creating it first if necessary. Several

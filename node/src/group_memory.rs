@@ -7,7 +7,7 @@ use obelysk_protocol::circuit::continued::{layers_with_state, state_cells};
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::verifier::groups::Group;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_runtime::proving::group_job::GroupJobSpec;
+use obelysk_runtime::proving::job_bytes::JobSpec;
 use std::ops::Range;
 
 /// Bytes per committed value: the value, and the data that it is computed from.
@@ -55,13 +55,13 @@ pub fn largest_item_bytes(model: &Registered, tokens: usize, segment_bytes: u64)
 /// Returns the memory that a link of a continued proof needs for its largest segment, and for the
 /// state of its largest group and the parent's. It is 0 for another job.
 #[must_use]
-pub fn link_bytes(model: &Registered, job: &GroupJobSpec) -> u64 {
+pub fn link_bytes(model: &Registered, job: &JobSpec) -> u64 {
     let link_model = job.link.as_ref().and_then(|_| LinkModel::new(model).ok());
     let Some((decoder, link_model)) = model.descriptor.int16().zip(link_model) else {
         return 0;
     };
-    let input = job.own.input();
-    let text = job.text(&input);
+    let input = job.input();
+    let text = job.with_prefix(&input);
     let segment = LinkSize::new(
         link_model,
         &(text.inherited()..text.end()),

@@ -27,7 +27,7 @@ fn documents() -> Vec<String> {
 /// Returns the variants of the enum `name` as they are typed on the command line.
 fn variants(source: &str, name: &str) -> Vec<String> {
     let body = source
-        .split(&format!("pub enum {name} {{"))
+        .split(&format!(" enum {name} {{"))
         .nth(1)
         .unwrap_or_else(|| panic!("{ARGUMENTS} has no enum {name}"));
     let body = body.split("\n}").next().unwrap_or_default();
@@ -72,21 +72,24 @@ pub fn commands() -> BTreeSet<String> {
     // The pool's crate defines the payments, and `pool` itself beside them.
     let groups = [
         ("", "Command"),
-        ("chain ", "ContractCommand"),
-        ("chain ", "QuestionCommand"),
-        ("chain ", "VerdictCommand"),
+        ("chain ", "ChainSubcommand"),
         ("cluster ", "ClusterCommand"),
         ("pool ", "ShieldedCommand"),
     ];
     let mut out = BTreeSet::new();
     for (prefix, name) in groups {
         for command in variants(&source, name) {
-            if command == "cluster" || (command == "pool" && !prefix.is_empty()) {
+            // `Starknet` only holds the variants of `ChainCommand`.
+            if command == "cluster"
+                || command == "starknet"
+                || (command == "pool" && !prefix.is_empty())
+            {
                 continue;
             }
             let title = command[..1].to_uppercase() + &command[1..];
             let nested = format!("{title}Command");
-            let is_group = source.contains(&format!("pub enum {nested} {{"));
+            // `KeyCommand` belongs to `key`, and not to `chain key`.
+            let is_group = prefix != "chain " && source.contains(&format!(" enum {nested} {{"));
             if is_group {
                 out.extend(
                     variants(&source, &nested)

@@ -40,9 +40,8 @@ const DISPATCH_POINTS: &[(&str, usize)] = &[
     // These pass on the mode of a statement, which every proof's header has.
     ("protocol/src/verifier/params.rs", 3),
     ("protocol/src/verifier/statement.rs", 3),
-    ("shard/runtime/src/proving/group_job.rs", 1),
-    ("shard/runtime/src/proving/hidden/mod.rs", 3),
-    ("shard/runtime/src/proving/local_prover.rs", 3),
+    ("shard/runtime/src/proving/hidden/mod.rs", 1),
+    ("shard/runtime/src/proving/link_spec.rs", 1),
     ("shard/sdk/core/src/prover/job.rs", 1),
     ("shard/src/local.rs", 1),
     // A contract verifies every format, each in its own calldata.

@@ -20,11 +20,11 @@ use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::size::largest_group_bytes;
 use obelysk_protocol::verifier::{VerifyError, soundness, text};
-use obelysk_runtime::proving::admission::admit_group_job;
+use obelysk_runtime::proving::admission::admit;
 use obelysk_runtime::proving::estimate::estimate_groups;
-use obelysk_runtime::proving::group_job::{GroupChallenge, GroupCommit};
 use obelysk_runtime::proving::hidden::GroupShare;
-use obelysk_runtime::proving::job_bytes::{JobBytesError, OpenJob};
+use obelysk_runtime::proving::job_bytes::{Challenge, JobBytesError};
+use obelysk_runtime::proving::statement::OpenJob;
 use obelysk_shard::hidden_state;
 use obelysk_shard::job::Backend;
 
@@ -48,8 +48,8 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
     fn plan(&self) -> Result<u32, CheckError> {
         let Job { model, spec } = &self.job;
         self.checker.refuse_calibration(&self.job)?;
-        check_permit(model, &spec.own).or_else(spec_error)?;
-        admit_group_job::<S>(model, spec)?;
+        check_permit(model, spec).or_else(spec_error)?;
+        admit::<S>(model, spec)?;
         u32::try_from(self.registration().groups().count()).or_else(spec_error)
     }
 
@@ -61,7 +61,7 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
             return vec![bytes; self.registration().groups().count()];
         }
         let bytes = segment_peak_bytes(&self.job);
-        group_memory::peak_bytes(model, spec.own.input().tokens(), &|segment| {
+        group_memory::peak_bytes(model, spec.input().tokens(), &|segment| {
             bytes.get(segment).copied().unwrap_or(0)
         })
     }
@@ -117,7 +117,7 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
         let Some(group) = self.group(group) else {
             return Some(Vec::new());
         };
-        GroupShare::for_group(&self.job.spec.own, group.registered()).map(|share| share.encode())
+        GroupShare::for_group(&self.job.spec, group.registered()).map(|share| share.encode())
     }
 
     fn is_oversized(&self, work: GroupWork, group: u32, bytes: u64) -> bool {
@@ -184,9 +184,9 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
         let mut output = Vec::new();
         for commit in commits {
             let commit = commit.map_err(results_error)?;
-            roots.push(commit.values.root);
+            roots.push(commit.root);
             state_roots.extend(commit.state_root);
-            output = commit.values.output;
+            output = commit.output;
         }
         let challenge = self.checker.draw_challenge(job, roots, output, state_roots);
         Ok(challenge?.encode())
@@ -220,7 +220,7 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
         }
         // The header is the job's own, so its sampling and token lists need no policy.
         let proof = self.join(&challenge, pieces).map_err(results_error)?;
-        if let Some(opening) = self.job.spec.own.text() {
+        if let Some(opening) = self.job.spec.text() {
             let header = Header::read(&mut Reader::new(&proof)).map_err(results_error)?;
             text::open(&self.job.model, &header, opening).map_err(results_error)?;
         }
@@ -258,11 +258,11 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
         (size_of::<i32>() * (self.job.history_len(last) + self.job.hidden_len(last))) as u64
     }
 
-    fn decode_challenge(&self, challenge: &[u8]) -> Result<GroupChallenge, JobBytesError> {
+    fn decode_challenge(&self, challenge: &[u8]) -> Result<Challenge, JobBytesError> {
         self.job.spec.decode_challenge(&self.job.model, challenge)
     }
 
-    fn join(&self, challenge: &GroupChallenge, pieces: &[&[u8]]) -> Result<Vec<u8>, AssembleError> {
+    fn join(&self, challenge: &Challenge, pieces: &[&[u8]]) -> Result<Vec<u8>, AssembleError> {
         self.job.spec.join::<S>(&self.job.model, challenge, pieces)
     }
 
@@ -270,13 +270,12 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
     /// other groups' nodes would then fail.
     fn check_commit(&self, group: &Group, after: &[u8], output: &[u8]) -> Result<(), Verdict> {
         let channels = self.job.output_channels(group.segments().end - 1);
-        let GroupCommit {
-            values: commit,
-            state_root,
-        } = (self.job.spec.decode_commit(output, channels)).map_err(reject)?;
+        let commit = (self.job.spec.decode_commit(output, channels)).map_err(reject)?;
         let model = self.registration();
         let has_state = |decoder| !layers_with_state(decoder, group.registered()).is_empty();
-        if state_root.is_some_and(|root| root != Digest::default())
+        if commit
+            .state_root
+            .is_some_and(|root| root != Digest::default())
             && !model.descriptor.int16().is_some_and(has_state)
         {
             return Err(reject("a group without attention has no state"));
@@ -340,13 +339,7 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
         claimed: &[QM31],
     ) -> Result<(), Verdict> {
         let OpenJob { statement, seed } = open_job;
-        let keys = self
-            .job
-            .spec
-            .own
-            .permit
-            .as_ref()
-            .map(|permit| &permit.shared);
+        let keys = self.job.spec.permit.as_ref().map(|permit| &permit.shared);
         let mismatch =
             || Verdict::Dispute("the boundary values do not match the hidden states".to_owned());
         let state = if segment + 1 == self.job.segment_count() {
@@ -385,7 +378,7 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
     }
 
     /// Returns a hash of everything that the verdict on a piece depends on.
-    fn piece_key(&self, group: usize, challenge: &GroupChallenge, piece: &[u8]) -> Key {
+    fn piece_key(&self, group: usize, challenge: &Challenge, piece: &[u8]) -> Key {
         let index = (group as u64).to_le_bytes();
         cache_key(&self.job, &[&challenge.encode(), &index, piece])
     }
@@ -393,7 +386,7 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
     fn verify_piece_cached(
         &self,
         group: &Group,
-        challenge: &GroupChallenge,
+        challenge: &Challenge,
         piece: &[u8],
     ) -> Result<Arc<VerifiedGroup>, VerifyError> {
         let Self { checker, job } = self;
@@ -401,12 +394,7 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
         let key = self.piece_key(index, challenge, piece);
         checker.verified_pieces.get_or_compute(key, || {
             let open_job = checker.open_job(job, challenge)?;
-            let root = challenge
-                .values
-                .roots
-                .get(index)
-                .copied()
-                .unwrap_or_default();
+            let root = challenge.roots.get(index).copied().unwrap_or_default();
             let verified = group.verify_piece::<S>(
                 self.registration(),
                 &open_job.statement,

@@ -10,15 +10,14 @@ use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_runtime::proving::group_job::GroupJobSpec;
-use obelysk_runtime::proving::job_bytes::{hidden_from_bytes, strip_salt};
+use obelysk_runtime::proving::job_bytes::{JobSpec, hidden_from_bytes, strip_salt};
 use obelysk_shard::hidden_state;
 
 use crate::error::reject;
 
 /// A job specification together with its registered model.
 pub(super) struct Job {
-    pub(super) spec: GroupJobSpec,
+    pub(super) spec: JobSpec,
     pub(super) model: Arc<Registered>,
 }
 
@@ -26,10 +25,9 @@ impl Job {
     pub(super) fn segments(&self) -> Segments {
         let tokens = self
             .spec
-            .own
-            .token_ids()
+            .ids
             .len()
-            .saturating_sub(self.spec.own.sequences.len());
+            .saturating_sub(self.spec.sequences.len());
         Segments::new(&self.model.descriptor, tokens)
     }
 
@@ -39,7 +37,7 @@ impl Job {
 
     /// Returns the number of values in the hidden state after a segment, which is 0 after the head.
     pub(super) fn hidden_len(&self, segment: usize) -> usize {
-        hidden_state::state_len(&self.model.descriptor, &self.spec.own.input(), segment + 1)
+        hidden_state::state_len(&self.model.descriptor, &self.spec.input(), segment + 1)
     }
 
     /// Returns the number of values that precede those in a forward result: the hidden state of the
@@ -55,14 +53,13 @@ impl Job {
         segment: usize,
         blob: Option<&&[u8]>,
     ) -> Result<Vec<i32>, Verdict> {
-        // If the permit has grants (one encrypted key per segment), every hidden state except the
-        // head's ends with a salt that is derived from its boundary's key.
+        // With a permit, every hidden state except the head's ends with a salt that is derived from
+        // its boundary's key.
         let salting_permit = self
             .spec
-            .own
             .permit
             .as_ref()
-            .filter(|permit| !permit.grants.is_empty() && segment + 1 < self.segment_count());
+            .filter(|_| segment + 1 < self.segment_count());
         let key = salting_permit.map(|permit| permit.shared.key.boundary(segment as u32));
         let state = strip_salt(blob.copied().unwrap_or_default(), key.as_ref()).map_err(reject)?;
         let descriptor = &self.model.descriptor;
@@ -74,7 +71,7 @@ impl Job {
             parts.map_err(reject)?;
             state.drain(..history_len);
         }
-        if hidden_state::is_in_range(descriptor, &self.spec.own.input(), &state) {
+        if hidden_state::is_in_range(descriptor, &self.spec.input(), &state) {
             Ok(state)
         } else {
             Err(reject(

@@ -14,7 +14,6 @@ mod permit;
 mod suites;
 mod ungrouped;
 
-pub use obelysk_runtime::proving::admission::{admit, admit_registered};
 pub use suites::SuiteChecker;
 
 use std::collections::BTreeMap;
@@ -29,8 +28,8 @@ use obelysk_protocol::verifier::groups::VerifiedGroup;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::text::TextOpening;
 use obelysk_protocol::verifier::{VerifierCache, VerifyError};
-use obelysk_runtime::proving::group_job::{GroupChallenge, GroupJobSpec};
-use obelysk_runtime::proving::job_bytes::{Challenge, OpenJob};
+use obelysk_runtime::proving::job_bytes::{Challenge, JobSpec};
+use obelysk_runtime::proving::statement::OpenJob;
 use obelysk_shard::job::Backend;
 use obelysk_shard::local::draw_seed;
 
@@ -96,8 +95,8 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
     }
 
     fn decode_job(&self, spec: &[u8]) -> Result<Job, CheckError> {
-        let spec = GroupJobSpec::decode(spec).or_else(spec_error)?;
-        let registered = self.models().get(&spec.own.model).cloned();
+        let spec = JobSpec::decode(spec).or_else(spec_error)?;
+        let registered = self.models().get(&spec.model).cloned();
         match registered {
             Some(model) => {
                 if spec.link.is_some() {
@@ -108,14 +107,14 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             None => spec_error(format!(
                 "model {} is not registered at this coordinator; push it with `obelysk model \
                  push`, or register it on every coordinator",
-                hex::encode(spec.own.model)
+                hex::encode(spec.model)
             )),
         }
     }
 
     /// Fails for a job that is only for calibration trials, so that clients cannot submit it.
     fn refuse_calibration(&self, job: &Job) -> Result<(), CheckError> {
-        if self.calibration_model == Some(job.spec.own.model) {
+        if self.calibration_model == Some(job.spec.model) {
             return spec_error("the calibration model takes no jobs");
         }
         Ok(())
@@ -129,23 +128,21 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         mut roots: Vec<Digest>,
         output: Vec<i64>,
         state_roots: Vec<Digest>,
-    ) -> Result<GroupChallenge, CheckError> {
-        roots.extend(job.spec.own.text().map(TextOpening::root));
+    ) -> Result<Challenge, CheckError> {
+        roots.extend(job.spec.text().map(TextOpening::root));
         let statement = job.spec.statement::<S>(&job.model, &output, &state_roots);
         let statement = statement.map_err(results_error)?;
         let (_, seed_nonce) = draw_seed::<S, B>(&self.backend, &job.model, &statement, &roots);
-        Ok(GroupChallenge {
-            values: Challenge {
-                output,
-                roots,
-                seed_nonce,
-            },
+        Ok(Challenge {
+            output,
+            roots,
+            seed_nonce,
             state_roots,
         })
     }
 
     /// Returns the statement and seed for a challenge that this checker derived.
-    fn open_job(&self, job: &Job, challenge: &GroupChallenge) -> Result<Arc<OpenJob>, VerifyError> {
+    fn open_job(&self, job: &Job, challenge: &Challenge) -> Result<Arc<OpenJob>, VerifyError> {
         let key = cache_key(job, &[&challenge.encode()]);
         self.statements.get_or_compute(key, || {
             let mut open_job = job.spec.open::<S>(&job.model, challenge)?;

@@ -17,7 +17,7 @@ const SELECTION_CELL_BYTES: u64 = 36;
 /// Estimates the peak memory of each segment of a job. It is empty if there is no estimate.
 pub(super) fn segment_peak_bytes(job: &Job) -> Vec<u64> {
     let descriptor = &job.model.descriptor;
-    let input = job.spec.own.input();
+    let input = job.spec.input();
     if job.segments().passes() > 1 {
         return segment_memory_bytes(descriptor, &input).unwrap_or_default();
     }
@@ -45,13 +45,13 @@ pub(super) fn segment_peak_bytes(job: &Job) -> Vec<u64> {
         .take(MAX_SEGMENTS)
         .collect();
     // With hidden text, the embedding (the first segment) also holds the selection table.
-    if let Some((embedding, _)) = bytes.first_mut().zip(job.spec.own.text()) {
+    if let Some((embedding, _)) = bytes.first_mut().zip(job.spec.text()) {
         *embedding +=
-            job.spec.own.ids.len() as u64 * u64::from(descriptor.vocab()) * SELECTION_CELL_BYTES;
+            job.spec.ids.len() as u64 * u64::from(descriptor.vocab()) * SELECTION_CELL_BYTES;
     }
     // Token lists can double both the head's rows and its columns.
     if let Some(head) = bytes.last_mut()
-        && job.spec.own.has_lists()
+        && !job.spec.lists.is_empty()
     {
         *head = head.saturating_mul(4);
     }

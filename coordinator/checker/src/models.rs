@@ -58,8 +58,8 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
     fn public_input(&self, model: &[u8; 32], spec: &[u8]) -> Option<PublicInput> {
         self.decode_job(spec)
             .ok()
-            .filter(|job| job.spec.own.model == *model)
-            .map(|job| job.spec.own.input())
+            .filter(|job| job.spec.model == *model)
+            .map(|job| job.spec.input())
     }
 
     fn ticket(&self, spec: &[u8]) -> Option<[u8; 32]> {

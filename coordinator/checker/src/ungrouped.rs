@@ -9,7 +9,7 @@ use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::{self, Rejection, VerifyError, VerifyOptions};
-use obelysk_runtime::proving::admission::admit_group_job;
+use obelysk_runtime::proving::admission::admit;
 use obelysk_runtime::proving::hidden::GroupShare;
 
 use crate::error::{reject, results_error, spec_error};
@@ -36,12 +36,12 @@ impl<S: HashSuite> UngroupedJob<S> {
         let Job { model, spec } = &self.job;
         let header = Header::read(&mut Reader::new(proof))
             .map_err(|error| VerifyError::Malformed(error.to_string()))?;
-        let input = spec.own.input();
+        let input = spec.input();
         // An encoder's output is the result of the proof. A decoder's is the job's token lists.
         let has_own_output = self.job.output_channels(self.job.segment_count() - 1) > 0;
         // A verifier also accepts the id that the model had before it could sample.
-        let is_for_job = header.model_id == spec.own.model
-            && header.mode == spec.own.mode
+        let is_for_job = header.model_id == spec.model
+            && header.mode == spec.mode
             && header.ids == input.ids
             && header.sequences == input.sequences
             && (has_own_output || header.output == input.output);
@@ -51,7 +51,7 @@ impl<S: HashSuite> UngroupedJob<S> {
         let options = VerifyOptions::any_statement()
             .any_masks(true)
             .any_decoding(true)
-            .opening(spec.own.text().cloned());
+            .opening(spec.text().cloned());
         verifier::verify(model, proof, &options).map(drop)
     }
 }
@@ -59,8 +59,8 @@ impl<S: HashSuite> UngroupedJob<S> {
 impl<S: HashSuite> GroupChecker for UngroupedJob<S> {
     fn plan(&self) -> Result<u32, CheckError> {
         let Job { model, spec } = &self.job;
-        check_permit(model, &spec.own).or_else(spec_error)?;
-        admit_group_job::<S>(model, spec)?;
+        check_permit(model, spec).or_else(spec_error)?;
+        admit::<S>(model, spec)?;
         Ok(1)
     }
 
@@ -71,7 +71,7 @@ impl<S: HashSuite> GroupChecker for UngroupedJob<S> {
 
     fn share(&self, _: u32) -> Option<Vec<u8>> {
         let segments = 0..segment_count(&self.job.model.descriptor);
-        GroupShare::for_group(&self.job.spec.own, segments).map(|share| share.encode())
+        GroupShare::for_group(&self.job.spec, segments).map(|share| share.encode())
     }
 
     fn is_oversized(&self, work: GroupWork, _: u32, bytes: u64) -> bool {

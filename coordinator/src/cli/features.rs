@@ -7,7 +7,7 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use std::ffi::OsString;
 
 /// A feature in this package's `Cargo.toml`.
-pub struct Feature {
+pub(crate) struct Feature {
     name: &'static str,
     is_built: bool,
     /// Commands as typed after `obelysk`.
@@ -79,12 +79,12 @@ const FEATURES: [Feature; 3] = [
 ];
 
 /// Returns the features that this build lacks.
-pub fn missing() -> impl Iterator<Item = &'static Feature> {
+pub(crate) fn missing() -> impl Iterator<Item = &'static Feature> {
     FEATURES.iter().filter(|feature| !feature.is_built)
 }
 
 /// Returns the message that `what` cannot be used without a feature.
-pub fn refusal(what: &str, feature: &str) -> String {
+pub(crate) fn refusal(what: &str, feature: &str) -> String {
     format!(
         "{what} needs the Cargo feature `{feature}`, which this build lacks: build with \
          `--features {feature}`, or without `--no-default-features`"
@@ -94,7 +94,7 @@ pub fn refusal(what: &str, feature: &str) -> String {
 impl Feature {
     /// Adds the feature's commands and flags to `command` and its subcommands, as placeholders that
     /// accept any value. `path` is the command as typed after `obelysk`.
-    pub fn add_placeholders(&self, mut command: Command, path: &str) -> Command {
+    pub(crate) fn add_placeholders(&self, mut command: Command, path: &str) -> Command {
         for (flag, _) in self.flags_of(path) {
             if find_flag(&command, flag).is_none() {
                 command = command.arg(Arg::new(flag).long(flag).num_args(0..=1).hide(true));
@@ -126,7 +126,12 @@ impl Feature {
     }
 
     /// Returns the refusal of a parsed command line, if it needs this feature.
-    pub fn refuse(&self, command: &Command, matches: &ArgMatches, path: &str) -> Option<String> {
+    pub(crate) fn refuse(
+        &self,
+        command: &Command,
+        matches: &ArgMatches,
+        path: &str,
+    ) -> Option<String> {
         if self.commands.contains(&path) {
             return Some(refusal(&format!("`obelysk {path}`"), self.name));
         }

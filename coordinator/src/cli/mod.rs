@@ -42,7 +42,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
 
 /// Parses the arguments, runs the command and turns its outcome into an exit code.
-pub fn main() -> ExitCode {
+pub(crate) fn main() -> ExitCode {
     let (cli, files) = help::parse();
     if matches!(cli.command, Command::Coordinator(_)) {
         crate::release_memory_at_once();

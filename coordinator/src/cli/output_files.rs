@@ -51,7 +51,7 @@ struct NamedPath {
 
 /// The paths on a command line.
 #[derive(Default)]
-pub struct CommandFiles {
+pub(crate) struct CommandFiles {
     inputs: Vec<NamedPath>,
     outputs: Vec<NamedPath>,
 }
@@ -66,7 +66,7 @@ fn is_path(arg: &Arg) -> bool {
 
 impl CommandFiles {
     /// Collects the paths that a command and its subcommands were given.
-    pub fn new(command: &Command, matches: &ArgMatches) -> Self {
+    pub(crate) fn new(command: &Command, matches: &ArgMatches) -> Self {
         let subcommand = matches.subcommand();
         let inner = subcommand.and_then(|(name, it)| Some((command.find_subcommand(name)?, it)));
         let mut files = inner.map_or_else(Self::default, |(command, it)| Self::new(command, it));
@@ -101,7 +101,7 @@ impl CommandFiles {
     ///
     /// # Errors
     /// Names the two arguments.
-    pub fn check(mut self, home: &Path) -> Result<(), Failure> {
+    pub(crate) fn check(mut self, home: &Path) -> Result<(), Failure> {
         self.inputs.extend(HOME_INPUTS.map(|name| NamedPath {
             argument: "the home folder".to_owned(),
             path: home.join(name),

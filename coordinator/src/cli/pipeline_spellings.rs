@@ -12,7 +12,7 @@ const WALLET_FLAGS: [(&str, &str); 2] = [("--create", "create"), ("--info", "inf
 
 /// Puts a command of the pool under `pool`, also after `help`, and rewrites
 /// `pool-status`, `wallet --create` and `wallet --info`.
-pub fn translate(root: &Command, mut words: Vec<OsString>) -> Vec<OsString> {
+pub(crate) fn translate(root: &Command, mut words: Vec<OsString>) -> Vec<OsString> {
     let mut command = command_position(root, &words);
     if words.get(command).is_some_and(|word| word == "help") {
         command += 1;

@@ -4,7 +4,7 @@ use crate::cli::common::exit::Failure;
 use obelysk_sdk::Mode;
 
 /// Returns the mode with this number, if the user gave one.
-pub fn mode(number: Option<u8>) -> Result<Option<Mode>, Failure> {
+pub(crate) fn mode(number: Option<u8>) -> Result<Option<Mode>, Failure> {
     let Some(number) = number else {
         return Ok(None);
     };

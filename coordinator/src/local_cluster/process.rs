@@ -66,7 +66,7 @@ pub(super) struct Launcher {
 impl Launcher {
     /// Starts a process. If it uses this process's products, their server is added to `servers`. Must be
     /// called within the runtime that is to own it.
-    pub fn launch(
+    pub(super) fn launch(
         &self,
         kind: NodeKind,
         servers: &mut Vec<ProductServer>,
@@ -157,13 +157,17 @@ impl NodeProcess {
         }
     }
 
-    pub fn exit_status(&mut self) -> io::Result<Option<ExitStatus>> {
+    pub(super) fn exit_status(&mut self) -> io::Result<Option<ExitStatus>> {
         self.child.try_wait()
     }
 
     /// Completes when the process has ended, and no other takes its place. The coordinator gives a
     /// successor the answers and jobs that were in progress.
-    pub async fn supervise(mut self, launcher: Launcher, mut is_stopping: watch::Receiver<bool>) {
+    pub(super) async fn supervise(
+        mut self,
+        launcher: Launcher,
+        mut is_stopping: watch::Receiver<bool>,
+    ) {
         let mut backoff = RESTART_BACKOFF;
         loop {
             let started = Instant::now();

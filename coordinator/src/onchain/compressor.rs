@@ -87,13 +87,13 @@ impl Compressor {
     }
 
     /// Returns whether a proof's wrap is cached.
-    pub fn is_wrapped(&self, proof: &[u8]) -> bool {
+    pub(super) fn is_wrapped(&self, proof: &[u8]) -> bool {
         HomeFolder::find(Some(self.home.clone()))
             .is_ok_and(|home| compression::is_wrapped(&home, proof))
     }
 
     /// Returns the values under which the contract records a proof, without compressing it.
-    pub async fn key_and_claim(
+    pub(super) async fn key_and_claim(
         &self,
         model: Arc<Registered>,
         proof: &[u8],

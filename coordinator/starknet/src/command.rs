@@ -8,7 +8,7 @@ use crate::deploy::Deployment;
 use crate::fee::{Bid, parse_strk, strk};
 use crate::origin::{self, Role};
 use crate::paymaster::Paymaster;
-use crate::release::{CONTRACTS, VERIFIER_ADDRESS};
+use crate::release::VERIFIER_ADDRESS;
 use crate::rpc::{Rpc, RpcFuture};
 use crate::sender::Sender;
 use crate::session::Options;
@@ -35,10 +35,8 @@ mod submission;
 mod verdict;
 
 pub use account::{AccountCommand, CreateArgs, DeployAccountArgs, ImportArgs};
-pub use contract::{CallArgs, ContractCommand, InvokeArgs};
+pub use contract::{CallArgs, InvokeArgs};
 pub use key::{key_of_lengths, key_report};
-pub use publish::publish_answers;
-pub use publish::publish_compressed;
 pub use record::RecordArgs;
 pub use report::{completion_report, describe_transaction, dry_run_report};
 pub use submission::{check_compressed, register_and_deliver, submit};
@@ -52,7 +50,7 @@ pub const RPC: &str = "OBELYSK_RPC";
 /// Fallback for [`RPC`]: the variable that other Starknet tools use.
 pub(crate) const FALLBACK_RPC: &str = "STARKNET_RPC";
 
-/// Subcommands of `obelysk chain`.
+/// The subcommands of `obelysk chain` that need no prover.
 #[derive(Clone, Debug, Subcommand)]
 pub enum ChainCommand {
     /// Create, deploy or import a Starknet account.
@@ -70,15 +68,17 @@ pub enum ChainCommand {
     Deploy(DeployArgs),
     /// Show the status of the network, and optionally of an account and a contract.
     Status(StatusArgs),
-    /// Show the one model key that covers a model's padded answers, or the key and the claim under
-    /// which the verifier contract stores a proof.
-    Key(KeyArgs),
     /// Register a proof's model with the verifier contract. Does nothing if it is already
     /// registered.
     RegisterModel(SubmitArgs),
     /// Timestamp a file by recording its SHA-256 on chain. Does nothing if this machine's
     /// transaction journal shows that this account already recorded it.
     Record(RecordArgs),
+    /// Read a function's result from a contract. Needs no account, and changes nothing.
+    Call(CallArgs),
+    /// Run a function of a contract in a transaction. Repeating an interrupted command resumes it;
+    /// repeating a finished one sends another transaction.
+    Invoke(Box<InvokeArgs>),
 }
 
 /// Options that select the RPC node and the network.
@@ -203,6 +203,13 @@ pub struct PublishArgs {
     /// Node, account and fee options.
     #[command(flatten)]
     pub pay: PayArgs,
+    /// Publish the verifier of compressed proofs, which serves every default registration, instead of the one
+    /// for models that are registered with `--for starknet`.
+    #[arg(long)]
+    pub compressed: bool,
+    /// Also publish the Answers contract, through which other contracts ask a model. Implies --compressed.
+    #[arg(long)]
+    pub answers: bool,
 }
 
 /// Arguments of `declare`.
@@ -225,9 +232,9 @@ pub struct DeployArgs {
     /// Hash of the declared class.
     #[arg(value_name = "CLASS", value_parser = felt)]
     pub class: Felt,
-    /// Constructor arguments, as felts.
-    #[arg(value_name = "FELT", value_parser = felt)]
-    pub arguments: Vec<Felt>,
+    /// Constructor arguments, as felts and lists such as "[1, 2]".
+    #[arg(value_name = "FELT")]
+    pub arguments: Vec<String>,
     /// Salt for the contract address. Distinguishes contracts with the same class and arguments.
     #[arg(long, value_name = "FELT", value_parser = felt, default_value = "0x0")]
     pub salt: Felt,
@@ -250,7 +257,7 @@ pub struct StatusArgs {
     pub node: NodeArgs,
 }
 
-/// Arguments of `key`.
+/// A proof file and its model.
 #[derive(Args, Clone, Debug)]
 pub struct KeyArgs {
     /// Proof file.
@@ -311,7 +318,6 @@ impl ChainCommand {
     /// loads both and passes them to [`run`].
     pub fn proof_args(&self) -> Option<&KeyArgs> {
         match self {
-            Self::Key(args) => Some(args),
             Self::RegisterModel(args) => Some(&args.about),
             _ => None,
         }
@@ -331,7 +337,7 @@ impl ChainCommand {
     /// the values to [`crate::variables::provide`].
     pub fn secrets(&self) -> Option<&Path> {
         let node = match self {
-            Self::Key(_) | Self::Cost(_) => return None,
+            Self::Cost(_) => return None,
             Self::Publish(args) => &args.pay.node,
             Self::Account(command) => command.node()?,
             Self::Declare(args) => &args.pay.node,
@@ -339,6 +345,8 @@ impl ChainCommand {
             Self::Status(args) => &args.node,
             Self::RegisterModel(args) => &args.pay.node,
             Self::Record(args) => &args.pay.node,
+            Self::Call(args) => &args.node,
+            Self::Invoke(args) => &args.pay.node,
         };
         node.secrets.as_deref()
     }
@@ -360,19 +368,17 @@ pub fn run<'a>(
         match command {
             ChainCommand::Account(command) => account::run(command).await,
             ChainCommand::Cost(args) => cost::cost(args, inputs.map(|(model, _)| model)).await,
-            ChainCommand::Publish(args) => publish::publish(args, &CONTRACTS, home).await,
+            ChainCommand::Publish(args) => publish::publish(args, home).await,
             ChainCommand::Declare(args) => declare(args).await,
             ChainCommand::Deploy(args) => deploy(args, home).await,
             ChainCommand::Status(args) => status(args).await,
-            ChainCommand::Key(_) => {
-                let (model, proof) = require_inputs(inputs)?;
-                key::key_of_proof(model, proof)
-            }
             ChainCommand::RegisterModel(args) => {
                 let (model, proof) = require_inputs(inputs)?;
                 submission::register(args, model, proof, home).await
             }
             ChainCommand::Record(args) => record::record(args, home).await,
+            ChainCommand::Call(args) => contract::call(args).await,
+            ChainCommand::Invoke(args) => contract::invoke(args, home).await,
         }
     })
 }
@@ -542,7 +548,7 @@ async fn deploy(args: &DeployArgs, home: &Path) -> Result<Report, ChainError> {
     let deployment = Deployment {
         class: args.class,
         salt: args.salt,
-        arguments: args.arguments.clone(),
+        arguments: parse_arguments(&args.arguments).map_err(ChainError::Input)?,
     };
     let account = args.pay.load()?;
     let chain = args.pay.node.connect().await?;

@@ -6,6 +6,7 @@ use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::proving::local_prover;
 use serde_json::{Value, json};
 use std::fs;
@@ -160,18 +161,12 @@ fn prove_mixed_batch(home: &TestHome) {
         });
         input.ids.extend(ids);
     }
-    let prover = local_prover::load(
-        &ModelFolder::open_any(&home.path("model")).unwrap(),
-        Vec::new(),
-    )
-    .unwrap();
+    let model = ModelFolder::open_any(&home.path("model")).unwrap();
+    let spec = JobSpec::new(model.id, Mode::Forked as u8, input.ids, input.sequences);
+    let prover = local_prover::load(&model, Vec::new()).unwrap();
     home.write(
         "p.obk",
-        &prover
-            .prove(&input, Mode::Forked, &|_, _, _| ())
-            .unwrap()
-            .0
-            .write(),
+        &prover.prove(&spec, &|_, _, _| ()).unwrap().0.write(),
     );
 }
 

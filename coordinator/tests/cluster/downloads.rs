@@ -87,13 +87,7 @@ fn fixture(group_sizes: &[usize]) -> Fixture {
     std::fs::write(dir.path().join("registered.obr"), registered.write()).expect("written");
     let folder = ModelFolder::open::<NodeSuite>(dir.path()).expect("opens");
     let (manifest, _) = ModelManifest::from_folder(&folder).expect("listed");
-    let spec = JobSpec {
-        model: folder.id,
-        mode: Mode::Forked as u8,
-        ids: vec![1, 2, 3],
-        sequences: Vec::new(),
-        permit: None,
-    };
+    let spec = JobSpec::new(folder.id, Mode::Forked as u8, vec![1, 2, 3], Vec::new());
     let loaded = folder.load::<NodeSuite, NodeBackend>().expect("loads");
     let local_proof = local::prove_with_mode(
         &backend,

@@ -76,13 +76,7 @@ pub fn fixture<S: HashSuite>(
         ids.extend(completions.expect("generated").concat());
         sequences.push(Sequence::greedy(tokens, 2));
     }
-    let spec = JobSpec {
-        model: folder.id,
-        mode: Mode::Aggregated as u8,
-        ids,
-        sequences,
-        permit: None,
-    };
+    let spec = JobSpec::new(folder.id, Mode::Aggregated as u8, ids, sequences);
     Fixture {
         local_proof: prove_locally::<S>(&folder, &spec, Mode::Aggregated),
         folder,

@@ -75,13 +75,12 @@ fn register(groups: Option<Groups>) -> Fixture {
 fn job_with_permit(fixture: &Fixture) -> JobSpec {
     let Fixture { model, ids, .. } = fixture;
     let sequences = vec![Sequence::greedy(3, 1)];
-    let mut job = JobSpec {
-        model: model.id,
-        mode: model.registered.default_mode() as u8,
-        ids: ids.clone(),
+    let mut job = JobSpec::new(
+        model.id,
+        model.registered.default_mode() as u8,
+        ids.clone(),
         sequences,
-        permit: None,
-    };
+    );
     let text = hidden::hide(
         &mut job,
         HiddenParts {
@@ -200,7 +199,7 @@ async fn nodes_get_their_groups_shares_and_a_coordinator_keeps_no_key() {
     let state = tempfile::tempdir().expect("folder");
     let local_proof = local_prover::load(&fixture.model, Vec::new())
         .expect("loads")
-        .prove_job(&job, registered.default_mode(), &|_, _, _| ())
+        .prove(&job, &|_, _, _| ())
         .expect("proved");
     let handle = start(
         fixture,
@@ -319,9 +318,8 @@ async fn without_layer_groups_a_node_needs_a_permit_with_grants_and_no_secret() 
     }
     let _node = node(&handle, "only", engine);
     let (result, events) = prove_on(&handle, job.encode(), job.model).await;
-    let mode = fixture.model.registered.default_mode();
     let prover = local_prover::load(&fixture.model, Vec::new()).expect("loads");
-    let (local_proof, _) = prover.prove_job(&job, mode, &|_, _, _| ()).expect("proved");
+    let (local_proof, _) = prover.prove(&job, &|_, _, _| ()).expect("proved");
     assert!(
         result.expect("proved").proof == local_proof.write(),
         "{events:?}"

@@ -191,15 +191,17 @@ fn job() -> JobSpec {
         tag: key(20 + i),
     });
     JobSpec {
-        model: [5; 32],
-        mode: MODE_AGGREGATED,
-        ids: INPUT.ids.clone(),
-        sequences: INPUT.sequences.clone(),
         permit: Some(Permit {
             number: 4,
             shared: shared_keys(PROMPT),
             grants: grants.collect(),
         }),
+        ..JobSpec::new(
+            [5; 32],
+            MODE_AGGREGATED,
+            INPUT.ids.clone(),
+            INPUT.sequences.clone(),
+        )
     }
 }
 

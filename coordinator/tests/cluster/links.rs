@@ -12,13 +12,23 @@ use obelysk_model::infer::generate_batch;
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_net::engine::links::is_state_missing;
 use obelysk_net::engine::{Checker as _, Engine, WorkKind, WorkRequest};
+use obelysk_net::submit::SubmitError;
 use obelysk_node::{CacheLimits, ProverEngine, SuiteEngine};
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::verifier::Checkpoint;
+use obelysk_runtime::error::{ClusterError, Error};
+use obelysk_runtime::host::{Host, LogHost};
+use obelysk_runtime::inference::generate::Tokens;
+use obelysk_runtime::inference::score::MeasuredBatch;
 use obelysk_runtime::machine::MemoryBudget;
-use obelysk_runtime::proving::chain::{Answer, Chain, LinkLimits};
-use obelysk_runtime::proving::group_job::GroupJobSpec;
+use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_runtime::proving::chain::Answer;
+use obelysk_runtime::proving::executor::Executor;
+use obelysk_runtime::proving::in_process::{DevicePlan, RetainedStates};
+use obelysk_runtime::proving::job::Job;
+use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::proving::local_prover;
+use obelysk_runtime::proving::nodes::Nodes;
 use obelysk_runtime::{NodeBackend, NodeSuite};
 
 static MODEL: LazyLock<IntegerModel> = LazyLock::new(|| toy::int16(&Int16Toy::default()));
@@ -32,16 +42,13 @@ static STEPS: LazyLock<[Step; 2]> = LazyLock::new(|| {
     [first, second]
 });
 
-const LIMITS: LinkLimits = LinkLimits {
-    memory_bytes: u64::MAX,
-    max_rows: 4,
-};
+const MAX_LINK_ROWS: usize = 4;
 
 /// An answer, and what one process makes of it.
 struct Step {
     fixture: &'static Fixture,
     answer: Answer,
-    parent: Option<Checkpoint>,
+    job: Job,
     proof: Vec<u8>,
     checkpoint: Checkpoint,
 }
@@ -60,35 +67,77 @@ impl Step {
         let completion = generate_batch(&model.descriptor, &model.weights, &[prompt], 2, &[]);
         let completion = completion.unwrap().concat();
         let answer = Answer::new(prompt, &completion, None, SequenceLists::default()).unwrap();
-        let prover = local_prover::load(&fixture.folder, Vec::new()).unwrap();
-        let state = parent.as_ref().map(|it| prover.restore_state(it).unwrap());
-        let chain = Chain::plan(&fixture.folder.registered, &answer, parent.as_ref(), LIMITS);
-        let proved = (chain.unwrap()).prove_in_process(&*prover, state.as_ref(), &|_, _, _| ());
-        let (verified, _) = proved.unwrap();
+        let batch = MeasuredBatch {
+            tokens: Tokens {
+                ids: answer.ids().to_vec(),
+                sequences: vec![answer.sequence()],
+            },
+            ..MeasuredBatch::default()
+        };
+        let job = Job::continued(
+            &fixture.folder,
+            &batch,
+            parent.as_ref(),
+            Some(MAX_LINK_ROWS),
+        )
+        .unwrap();
+        let executor = Executor::InProcess {
+            devices: DevicePlan::default(),
+            states: &mut RetainedStates::default(),
+        };
+        let proved = executor.run(&LogHost, &fixture.folder, &job).unwrap();
         Self {
             fixture,
             answer,
-            parent,
-            proof: verified.proved.proof,
-            checkpoint: verified.checkpoint,
+            job,
+            proof: proved.proof,
+            checkpoint: proved.chain.unwrap().checkpoint,
         }
     }
 
-    fn first_link(&self, parent: &Checkpoint) -> GroupJobSpec {
+    fn first_link(&self, parent: &Checkpoint) -> JobSpec {
         let rows = parent.inheritable(self.answer.prompt())..self.answer.rows();
-        GroupJobSpec::of_link(FIXTURE.folder.id, &self.answer, rows, Some(parent))
+        JobSpec::of_link(FIXTURE.folder.id, &self.answer, rows, Some(parent))
     }
 
     /// Proves the step on a cluster, with the bytes of one process.
     fn prove_on(&self, handle: &Handle) -> Trace {
-        let model = &self.fixture.folder.registered;
-        let chain = Chain::plan(model, &self.answer, self.parent.as_ref(), LIMITS).unwrap();
-        let mut trace = Trace::default();
-        let result = chain.run_jobs(|_, job| trace.run(handle, job)).unwrap();
-        let verified = chain.accept(result).unwrap();
-        assert!(verified.proved.proof == self.proof);
-        assert_eq!(verified.checkpoint, self.checkpoint);
-        trace
+        let client = TracingClient {
+            handle,
+            trace: Mutex::default(),
+        };
+        let executor = Executor::Nodes {
+            nodes: &client,
+            priority: 5,
+        };
+        let proved = executor
+            .run(&LogHost, &self.fixture.folder, &self.job)
+            .unwrap();
+        assert!(proved.proof == self.proof);
+        assert_eq!(proved.chain.unwrap().checkpoint, self.checkpoint);
+        client.trace.into_inner().unwrap()
+    }
+}
+
+struct TracingClient<'a> {
+    handle: &'a Handle,
+    trace: Mutex<Trace>,
+}
+
+impl Nodes for TracingClient<'_> {
+    fn link_memory(&self, _: &ModelFolder) -> Result<u64, Error> {
+        Ok(8 << 30)
+    }
+
+    fn run(
+        &self,
+        _: &dyn Host,
+        _: &ModelFolder,
+        spec: &JobSpec,
+        _: u8,
+    ) -> Result<JobResult, Error> {
+        let result = self.trace.lock().unwrap().run(self.handle, spec);
+        Ok(result.map_err(|error| ClusterError::Submit(SubmitError::Job(error.to_string())))?)
     }
 }
 
@@ -100,10 +149,10 @@ struct Trace {
 }
 
 impl Trace {
-    fn run(&mut self, handle: &Handle, spec: &GroupJobSpec) -> Result<JobResult, CoordinatorError> {
+    fn run(&mut self, handle: &Handle, spec: &JobSpec) -> Result<JobResult, CoordinatorError> {
         let run = async {
             self.jobs.push("refused");
-            let mut job = handle.submit(spec.encode(), spec.own.model).await?;
+            let mut job = handle.submit(spec.encode(), spec.model).await?;
             while let Some(event) = job.next().await {
                 self.events.push(event);
             }
@@ -302,7 +351,7 @@ async fn a_false_checkpoint_fails_its_job_and_no_node_is_blamed() {
 #[test]
 fn a_link_that_does_not_fit_its_model_is_refused_before_any_work() {
     let [first, second] = &*STEPS;
-    let refusal = |job: GroupJobSpec| {
+    let refusal = |job: JobSpec| {
         let outcome = FIXTURE
             .checker()
             .job(&job.restoring().encode())

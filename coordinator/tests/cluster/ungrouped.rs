@@ -48,13 +48,7 @@ fn fixture_of(
     let bytes = registered.expect("registered").write();
     std::fs::write(dir.path().join("registered.obr"), bytes).expect("written");
     let folder = ModelFolder::open::<NodeSuite>(dir.path()).expect("opens");
-    let spec = JobSpec {
-        model: folder.id,
-        mode: Mode::Aggregated as u8,
-        ids,
-        sequences,
-        permit: None,
-    };
+    let spec = JobSpec::new(folder.id, Mode::Aggregated as u8, ids, sequences);
     Fixture {
         local_proof: prove_locally::<NodeSuite>(&folder, &spec, Mode::Aggregated),
         folder,

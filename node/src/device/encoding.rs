@@ -140,13 +140,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let codewords = Codewords::default();
         let security = obelysk_protocol::verifier::registered::SecurityParams::standard(2);
-        let output = (folder.path(), codewords);
         let model = obelysk_runtime::proving::local_prover::register(
             NodeSuite::ID,
             &calibration::model(),
             security,
             [0; 32],
-            output,
+            folder.path(),
             &|_| (),
         )
         .unwrap();

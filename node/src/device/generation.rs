@@ -86,13 +86,12 @@ mod tests {
                 if token == 2 {
                     engine.free_gpu_caches();
                 }
-                let spec = JobSpec {
-                    model: folder.id,
-                    mode: registered.default_mode() as u8,
-                    ids: vec![token; 4],
-                    sequences: vec![Sequence::greedy(3, 1)],
-                    permit: None,
-                };
+                let spec = JobSpec::new(
+                    folder.id,
+                    registered.default_mode() as u8,
+                    vec![token; 4],
+                    vec![Sequence::greedy(3, 1)],
+                );
                 let request = WorkRequest {
                     job: [0; 32],
                     model: folder.id,

@@ -16,7 +16,7 @@ use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_runtime::NodeSuite;
 use obelysk_runtime::models::model_folder::REGISTERED_FILE;
 use obelysk_runtime::proving::hidden;
-use obelysk_runtime::proving::job_bytes::{Challenge, CommitBlob, JobSpec};
+use obelysk_runtime::proving::job_bytes::{Challenge, JobSpec};
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::draw_seed;
 use obelysk_shard::registration::register_groups;
@@ -78,11 +78,7 @@ fn run(
 
 /// Commits every group on `engine`, and returns the job's challenge.
 fn challenge(engine: &TestEngine, model: &ModelFolder, spec: &JobSpec) -> Vec<u8> {
-    let mut challenge = Challenge {
-        output: Vec::new(),
-        roots: Vec::new(),
-        seed_nonce: 0,
-    };
+    let mut challenge = Challenge::default();
     let mut state = Vec::new();
     let descriptor = &model.registered.descriptor;
     let segments = model.registered.groups().count() as u32;
@@ -91,7 +87,9 @@ fn challenge(engine: &TestEngine, model: &ModelFolder, spec: &JobSpec) -> Vec<u8
         let has_output = segment + 1 == segments && !descriptor.generates();
         let channels = descriptor.width() as usize * usize::from(has_output);
         let run = |kind| run(engine, spec, kind, segment, &state, &[]).unwrap();
-        let commit = CommitBlob::decode(&run(WorkKind::Commit), channels).unwrap();
+        let commit = spec
+            .decode_commit(&run(WorkKind::Commit), channels)
+            .unwrap();
         challenge.roots.push(commit.root);
         challenge.output = commit.output;
         state = vec![run(WorkKind::Forward)];
@@ -101,7 +99,7 @@ fn challenge(engine: &TestEngine, model: &ModelFolder, spec: &JobSpec) -> Vec<u8
     let statement = LazyStatement::new::<NodeSuite>(registered, input, spec.mode).unwrap();
     (_, challenge.seed_nonce) =
         draw_seed::<NodeSuite, _>(&Simd::default(), registered, &statement, &challenge.roots);
-    challenge.open::<NodeSuite>(registered, spec).unwrap();
+    spec.open::<NodeSuite>(registered, &challenge).unwrap();
     challenge.encode()
 }
 
@@ -127,13 +125,7 @@ fn assert_public_weights_use_every_gpu(group: &TestEngine, dir: &Path) {
     let folder = save(&model, &registered, dir);
     cpu.adopt(folder.clone());
     group.adopt(folder.clone());
-    let spec = JobSpec {
-        model: folder.id,
-        mode: MODE_FORKED,
-        ids: vec![1, 2, 3, 4],
-        sequences: Vec::new(),
-        permit: None,
-    };
+    let spec = JobSpec::new(folder.id, MODE_FORKED, vec![1, 2, 3, 4], Vec::new());
     let challenge = challenge(&cpu, &folder, &spec);
     let inputs = [run(&cpu, &spec, WorkKind::Forward, 0, &[], &[]).unwrap()];
     for kind in WorkKind::OF_GROUP {
@@ -168,13 +160,12 @@ fn hidden_job(dir: &Path, groups: Option<&Groups>) -> (ModelFolder, JobSpec) {
     let folder = save(&model, &registered.unwrap().unwrap(), dir);
     let prompt = [3, 14, 15];
     let completion = generate_batch(&model.descriptor, &model.weights, &[&prompt], 1, &[]).unwrap();
-    let mut spec = JobSpec {
-        model: folder.id,
-        mode: MODE_FORKED,
-        ids: [&prompt[..], &completion[0]].concat(),
-        sequences: vec![Sequence::greedy(3, 1)],
-        permit: None,
-    };
+    let mut spec = JobSpec::new(
+        folder.id,
+        MODE_FORKED,
+        [&prompt[..], &completion[0]].concat(),
+        vec![Sequence::greedy(3, 1)],
+    );
     spec.permit = Some(hidden::permit(&folder, &spec, None).unwrap());
     (folder, spec)
 }

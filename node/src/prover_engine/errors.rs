@@ -46,7 +46,7 @@ pub(crate) fn job_error(e: JobError) -> EngineError {
 /// Attributes an error either to the job or to this node's copy of the model.
 pub(crate) fn engine_error(error: HiddenError) -> EngineError {
     match error {
-        HiddenError::Forbidden | HiddenError::Ungranted | HiddenError::SecondSeed => {
+        HiddenError::Forbidden | HiddenError::SecondSeed => {
             EngineError::Malformed(error.to_string())
         }
         _ => EngineError::Model(error.to_string()),

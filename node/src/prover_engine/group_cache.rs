@@ -8,7 +8,7 @@ use obelysk_shard::job::{Backend, LinkRun};
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use obelysk_runtime::proving::group_job::GroupCommit;
+use obelysk_runtime::proving::job_bytes::CommitBlob;
 
 /// Maximum number of waiting groups: four for each job of a busy coordinator.
 const MAX_GROUPS: usize = 256;
@@ -17,7 +17,7 @@ const MAX_GROUPS: usize = 256;
 pub(super) struct WaitingGroup<B: Backend> {
     pub key: Key,
     pub job: Key,
-    pub commit: GroupCommit,
+    pub commit: CommitBlob,
     pub committed: CommittedGroup<B>,
     /// The group's keys and values and those of its parent, in a link of a continued proof.
     pub link: Option<LinkRun>,

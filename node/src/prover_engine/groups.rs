@@ -15,10 +15,9 @@ use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::groups::Group;
 use obelysk_protocol::verifier::statement::check_text;
-use obelysk_runtime::proving::group_job::{GroupChallenge, GroupCommit, GroupJobSpec};
 use obelysk_runtime::proving::hidden::{GroupPermit, GroupShare, HiddenError};
 use obelysk_runtime::proving::job_bytes::{
-    CommitBlob, hidden_from_bytes, hidden_to_bytes, state_salt, strip_salt,
+    CommitBlob, JobSpec, hidden_from_bytes, hidden_to_bytes, state_salt, strip_salt,
 };
 use obelysk_runtime::proving::local_prover::TILE_MEMORY_DIVISOR;
 use obelysk_shard::continued::GroupState;
@@ -46,7 +45,7 @@ pub(super) struct GroupItem<'a, S: HashSuite, B: Backend> {
     pub(super) engine: &'a ProverEngine<S, B>,
     pub(super) model: &'a LoadedModel<S, B>,
     request: &'a WorkRequest,
-    pub(super) spec: GroupJobSpec,
+    pub(super) spec: JobSpec,
     pub(super) input: PublicInput,
     pub(super) group: Group,
     /// The group's keys, if the model has hidden weights.
@@ -119,10 +118,10 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
     ) -> Result<Self, EngineError> {
         let share = GroupShare::decode(&request.spec).map_err(malformed)?;
         let spec = match &share {
-            Some(share) => share.job().clone().into(),
-            None => GroupJobSpec::decode(&request.spec).map_err(malformed)?,
+            Some(share) => share.job().clone(),
+            None => JobSpec::decode(&request.spec).map_err(malformed)?,
         };
-        let input = spec.own.input();
+        let input = spec.input();
         let is_valid = match spec.link {
             None => check_text(&model.registered.descriptor, (&input).into()),
             Some(_) => spec.uncommitted_link(&model.registered).map(drop),
@@ -133,14 +132,14 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
         let Some(group) = layout
             .groups()
             .get(index)
-            .filter(|_| spec.own.model == request.model)
+            .filter(|_| spec.model == request.model)
         else {
             return Err(EngineError::Malformed(format!(
                 "group {index} of a job for another model"
             )));
         };
         // The coordinator's own engine gets the whole permit.
-        let share = share.or_else(|| GroupShare::for_group(&spec.own, group.registered()));
+        let share = share.or_else(|| GroupShare::for_group(&spec, group.registered()));
         let mut input_blob = inputs
             .first()
             .filter(|_| index > 0)
@@ -323,12 +322,10 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
         Ok(WaitingGroup {
             key: self.cache_key,
             job: self.request.job,
-            commit: GroupCommit {
-                values: CommitBlob {
-                    root,
-                    after: after.into(),
-                    output: committed.output().unwrap_or_default().to_vec(),
-                },
+            commit: CommitBlob {
+                root,
+                after: after.into(),
+                output: committed.output().unwrap_or_default().to_vec(),
                 state_root: own_state.as_ref().map(GroupState::root),
             },
             committed,
@@ -368,14 +365,12 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
 
     fn compute_piece(&self, on_span: &OnSpan<'_>) -> Result<Vec<u8>, EngineError> {
         let registered = &self.model.registered;
-        let GroupChallenge {
-            values: challenge,
-            state_roots,
-        } = (self.spec.decode_challenge(registered, &self.request.extra)).map_err(malformed)?;
-        let statement = (self
+        let challenge =
+            (self.spec.decode_challenge(registered, &self.request.extra)).map_err(malformed)?;
+        let statement = self
             .spec
-            .statement::<S>(registered, &challenge.output, &state_roots))
-        .map_err(invalid_statement)?;
+            .statement::<S>(registered, &challenge.output, &challenge.state_roots)
+            .map_err(invalid_statement)?;
         let seed = ProofSeed::<S>::from_nonce(
             registered,
             &statement,
@@ -390,11 +385,11 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
             ..
         } = self.take_or_commit(on_span)?;
         let index = self.group.index();
-        check_root(challenge.roots.get(index).copied(), commit.values.root)?;
+        check_root(challenge.roots.get(index).copied(), commit.root)?;
         if let Some(root) = commit.state_root {
-            check_root(state_roots.get(index).copied(), root)?;
+            check_root(challenge.state_roots.get(index).copied(), root)?;
         }
-        if self.is_last() && commit.values.output != challenge.output {
+        if self.is_last() && commit.output != challenge.output {
             return Err(EngineError::Disagrees(
                 "the pooled output does not match".to_owned(),
             ));

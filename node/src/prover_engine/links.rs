@@ -12,8 +12,8 @@ use obelysk_protocol::circuit::int16::delta;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::Checkpoint;
 use obelysk_protocol::verifier::groups::Group;
-use obelysk_runtime::proving::group_job::{GroupJobSpec, LinkSpec};
-use obelysk_runtime::proving::job_bytes::{hidden_from_bytes, hidden_to_bytes};
+use obelysk_runtime::proving::job_bytes::{JobSpec, hidden_from_bytes, hidden_to_bytes};
+use obelysk_runtime::proving::link_spec::LinkSpec;
 use obelysk_shard::continued::{GroupState, History};
 use obelysk_shard::job::{Backend, JobError, LinkRun, LoadedModel};
 
@@ -58,7 +58,7 @@ impl<'a, S: HashSuite, B: Backend> LinkItem<'a, S, B> {
         backend: &'a B,
         model: &'a LoadedModel<S, B>,
         cache: &'a StateCache<RetainedState>,
-        spec: &GroupJobSpec,
+        spec: &JobSpec,
         job: &Key,
         group: &Group,
         input_blob: &mut &'a [u8],
@@ -71,7 +71,7 @@ impl<'a, S: HashSuite, B: Backend> LinkItem<'a, S, B> {
         // An input that is too short fails when it is decoded.
         let (history_blob, own) = input_blob.split_at(bytes.min(input_blob.len()));
         *input_blob = own;
-        let mut rows = spec.text(&spec.own.input()).ids();
+        let mut rows = spec.with_prefix(&spec.input()).ids();
         rows.pop();
         let restored_key = blake3::Hasher::new()
             .update(job)

@@ -22,7 +22,7 @@ impl<S: HashSuite, B: Backend> GroupItem<'_, S, B> {
         if work != GroupWork::Prove {
             return Ok(Vec::new());
         }
-        let mode = Mode::from_id(self.spec.own.mode)
+        let mode = Mode::from_id(self.spec.mode)
             .ok_or_else(|| EngineError::Malformed("the job has an unknown mode".to_owned()))?;
         let Self { engine, model, .. } = *self;
         engine.fit_caches(model, &self.input, None);

@@ -96,7 +96,8 @@ fn parse_cpu_time(stat: &str) -> Option<Duration> {
     ))
 }
 
-/// Formats a byte count in binary units, such as MiB.
+/// Formats a byte count in binary units, such as MiB. `bytesize` would save only these few lines, and add a
+/// dependency to the proxy.
 #[must_use]
 pub fn format_bytes(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];

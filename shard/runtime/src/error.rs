@@ -633,9 +633,6 @@ pub enum RegistrationError {
     /// Slices were requested for an encoder, for int8 weights or for an integer model.
     #[error("--slice-weights applies only when a float decoder is quantised to int16: remove it")]
     SlicesNeedFloatDecoder,
-    /// Stored codewords were requested together with joint trees.
-    #[error("only a registration with separate trees stores codewords")]
-    JointCodewords,
     /// A row length was requested for separate trees.
     #[error("--row-log applies only to joint trees and groups: add --groups, or remove it")]
     RowLogNeedsJointTrees,

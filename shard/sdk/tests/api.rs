@@ -279,6 +279,7 @@ fn a_blank_user_message_is_an_error() {
 
 #[test]
 fn a_valid_proof_below_the_security_floor_is_rejected() {
+    use obelysk_runtime::proving::job_bytes::JobSpec;
     use obelysk_runtime::proving::local_prover;
     use obelysk_runtime::{NodeBackend, NodeSuite};
 
@@ -302,9 +303,10 @@ fn a_valid_proof_below_the_security_floor_is_rejected() {
     let opened =
         obelysk_runtime::models::model_folder::ModelFolder::open_any(folder.path()).unwrap();
     let input = obelysk_shard::registration::blank_input(&registered.descriptor, 3);
+    let spec = JobSpec::new(opened.id, Mode::Forked as u8, input.ids, input.sequences);
     let (proof, _) = local_prover::load(&opened, Vec::new())
         .unwrap()
-        .prove(&input, Mode::Forked, &|_, _, _| ())
+        .prove(&spec, &|_, _, _| ())
         .unwrap();
     let reason = expect_rejection(
         Verifier::new(&Model::open(folder.path()).unwrap())

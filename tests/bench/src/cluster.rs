@@ -176,14 +176,12 @@ fn measure(
     let prove = |(input, bytes): &(PublicInput, Vec<u8>)| {
         let ids = input.ids.clone();
         let sequences = input.sequences.clone();
-        let spec = JobSpec {
-            model: folder.id,
-            // The single process proves in this mode too.
-            mode: folder.registered.default_mode() as u8,
+        let spec = JobSpec::new(
+            folder.id,
+            folder.registered.default_mode() as u8,
             ids,
             sequences,
-            permit: None,
-        };
+        );
         // This process sends or receives every frame in the cluster.
         let before = frames();
         let (cost, result) = measure_cost(nodes_cpu_time, || Ok(cluster.prove(&LogHost, &spec)?))?;

@@ -1,10 +1,12 @@
 //! Prints results on stdout, as text or as JSON, and progress on stderr.
 
-use indicatif::{BinaryBytes, ProgressBar};
+use indicatif::ProgressBar;
 use serde::Serialize;
 use std::fmt::Display;
 use std::io::Write as _;
 use std::time::Duration;
+
+pub use obelysk_net::usage::format_bytes as format_size;
 
 const SPINNER_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -51,8 +53,4 @@ impl Out {
         spinner.enable_steady_tick(SPINNER_INTERVAL);
         spinner
     }
-}
-
-pub fn format_size(bytes: u64) -> String {
-    BinaryBytes(bytes).to_string()
 }

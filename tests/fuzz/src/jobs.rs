@@ -9,8 +9,7 @@ use obelysk_protocol::circuit::{Sequence, segment_count};
 use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
-use obelysk_runtime::proving::group_job::GroupJobSpec;
-use obelysk_runtime::proving::job_bytes::{Challenge, CommitBlob, JobSpec};
+use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::{NodeBackend, NodeSuite};
 use obelysk_shard::registration::{register, register_groups};
 use std::sync::LazyLock;
@@ -51,13 +50,12 @@ impl JobFixture {
             &|_| (),
         )
         .expect("registers");
-        let spec = JobSpec {
-            model: registered.model_id::<NodeSuite>(),
-            mode: MODE_FORKED,
+        let spec = JobSpec::new(
+            registered.model_id::<NodeSuite>(),
+            MODE_FORKED,
             ids,
             sequences,
-            permit: None,
-        };
+        );
         let checker = ProofChecker::new(NodeBackend::default(), [registered.clone()]);
         Self {
             model,
@@ -132,7 +130,7 @@ pub fn jobs(data: &[u8]) -> bool {
     };
     match choice % 4 {
         0 => {
-            let spec = GroupJobSpec::decode(blob);
+            let spec = JobSpec::decode(blob);
             // The checker must return an error for any specification, because these models'
             // security parameters are too weak for any job.
             let accepted = [&*ENCODER, &*DECODER]
@@ -144,17 +142,20 @@ pub fn jobs(data: &[u8]) -> bool {
             true
         }
         1 => {
-            let Ok(challenge) = Challenge::decode(blob) else {
+            let Ok(challenge) = DECODER.spec.decode_challenge(&DECODER.registered, blob) else {
                 return false;
             };
             assert_eq!(challenge.encode(), blob);
             for fixture in [&*ENCODER, &*DECODER] {
-                let _ = challenge.open::<NodeSuite>(&fixture.registered, &fixture.spec);
+                let _ = fixture
+                    .spec
+                    .open::<NodeSuite>(&fixture.registered, &challenge);
             }
             true
         }
         channels => {
-            let Ok(commit) = CommitBlob::decode(blob, CHANNELS[usize::from(channels - 2)]) else {
+            let channels = CHANNELS[usize::from(channels - 2)];
+            let Ok(commit) = DECODER.spec.decode_commit(blob, channels) else {
                 return false;
             };
             assert_eq!(commit.encode(), blob);

@@ -14,6 +14,7 @@ use obelysk_net::identity::{Id, NodeKeyId};
 use obelysk_net::service::placement::Share;
 use obelysk_net::service::stages::{ToNode, WORKING_MEMORY_FACTOR};
 use obelysk_net::service::supply::{Obstacle, weights_exceed_gpus};
+use obelysk_net::usage::format_bytes;
 
 use super::host::{Host, Hosts};
 use super::ids::{HostId, ModelId};
@@ -540,7 +541,7 @@ impl Layout {
             ));
         }
         (self.replan_at.is_none() && resident < segments).then(|| {
-            let total = format_gb(self.shape.segment_bytes.iter().sum());
+            let total = format_bytes(self.shape.segment_bytes.iter().sum());
             format!(
                 "{resident} of {segments} segments fit the nodes' memory, and the others are read \
                  from disk for every token, which is slow; add nodes, or use nodes with more \
@@ -615,8 +616,4 @@ impl Layout {
         shares.sort_by_key(|share| (share.segments.is_empty(), share.segments.start));
         shares
     }
-}
-
-fn format_gb(bytes: u64) -> String {
-    format!("{:.2} GB", bytes as f64 / 1e9)
 }

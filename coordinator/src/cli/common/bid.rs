@@ -4,7 +4,7 @@ use clap::Args;
 
 /// The tip and the margins, as `submit` has them.
 #[derive(Args, Clone, Copy, Debug, Default)]
-pub struct BidArgs {
+pub(crate) struct BidArgs {
     /// Tip per unit of L2 gas, in fri (10^-18 STRK) [default: 0].
     #[arg(long, value_name = "FRI")]
     pub tip: Option<u64>,

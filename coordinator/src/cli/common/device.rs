@@ -16,7 +16,7 @@ const NVIDIA_VENDOR: &str = "0x10de";
 const GPU_CLASS: &str = "0x03";
 
 /// Parses the device selected by the options.
-pub fn parse_choice(args: &DeviceArgs) -> Result<DeviceChoice, Failure> {
+pub(crate) fn parse_choice(args: &DeviceArgs) -> Result<DeviceChoice, Failure> {
     let device = args
         .device
         .as_deref()
@@ -31,20 +31,20 @@ pub fn parse_choice(args: &DeviceArgs) -> Result<DeviceChoice, Failure> {
 }
 
 /// Opens the selected GPUs, if any. Their compiled kernels are cached in the home folder.
-pub fn open(home: &Home, device: &DeviceChoice) -> Result<Vec<Gpu>, Failure> {
+pub(crate) fn open(home: &Home, device: &DeviceChoice) -> Result<Vec<Gpu>, Failure> {
     Ok(device.open(&home.kernel_cache())?)
 }
 
 /// Open GPUs, with the index of each.
 #[derive(Default)]
-pub struct OpenGpus {
+pub(crate) struct OpenGpus {
     pub indices: Vec<usize>,
     pub gpus: Vec<Gpu>,
 }
 
 /// Opens the requested GPUs. Without a request, it opens those that are usable, and says what is wrong
 /// with any others.
-pub fn open_usable(
+pub(crate) fn open_usable(
     out: &Out,
     home: &Home,
     requested: Option<&DeviceChoice>,
@@ -115,7 +115,7 @@ fn has_nvidia_gpu(folder: &Path) -> bool {
 }
 
 /// Says what the GPUs of a command that keeps running do, if it has any.
-pub fn print_use(out: &Out, count: usize, work: &str) {
+pub(crate) fn print_use(out: &Out, count: usize, work: &str) {
     match count {
         0 => {}
         1 => out.field("device", format_args!("{work} on 1 GPU")),
@@ -124,7 +124,7 @@ pub fn print_use(out: &Out, count: usize, work: &str) {
 }
 
 /// Prints each GPU's name, architecture and memory.
-pub fn print_gpus(out: &Out, gpus: &[Gpu]) {
+pub(crate) fn print_gpus(out: &Out, gpus: &[Gpu]) {
     for gpu in gpus {
         out.field("GPU", device::describe(gpu));
     }
@@ -132,7 +132,7 @@ pub fn print_gpus(out: &Out, gpus: &[Gpu]) {
 
 /// Prints the size and the usable memory of a node's group, if it has several GPUs. Segments are
 /// divided evenly, so the GPU with the least memory sets the limit for all.
-pub fn print_group(out: &Out, node: &str, gpus: &[Gpu]) {
+pub(crate) fn print_group(out: &Out, node: &str, gpus: &[Gpu]) {
     let count = gpus.len();
     if count < 2 {
         return;
@@ -147,19 +147,19 @@ pub fn print_group(out: &Out, node: &str, gpus: &[Gpu]) {
 
 /// Enables direct copies between the GPUs of one proof or one node, or prints why that is not
 /// possible.
-pub fn connect_gpus(out: &Out, gpus: &mut [Gpu]) {
+pub(crate) fn connect_gpus(out: &Out, gpus: &mut [Gpu]) {
     print_link(out, device::link(out, gpus));
 }
 
 /// Prints the library that copies between GPUs, if there is one.
-pub fn print_link(out: &Out, library: Option<String>) {
+pub(crate) fn print_link(out: &Out, library: Option<String>) {
     if let Some(library) = library {
         out.field("between GPUs", library);
     }
 }
 
 /// Opens a prover on the selected device, and prints its GPUs.
-pub fn open_prover(
+pub(crate) fn open_prover(
     out: &Out,
     sdk: &obelysk_sdk::Home,
     args: &DeviceArgs,

@@ -15,7 +15,7 @@ use std::path::Path;
 use zeroize::Zeroizing;
 
 /// Environment variable with a passphrase or an `AGE-SECRET-KEY-1…`.
-pub const KEY_VARIABLE: &str = "OBELYSK_SECRETS_KEY";
+pub(crate) const KEY_VARIABLE: &str = "OBELYSK_SECRETS_KEY";
 /// The log2 of the scrypt work factor for new files. One passphrase attempt takes about a second on
 /// a typical machine.
 const LOG_WORK_FACTOR: u8 = 18;
@@ -30,7 +30,7 @@ const ARMOR_HEADER: &[u8] = b"-----BEGIN AGE";
 const BINARY_HEADER: &[u8] = b"age-encryption.org/";
 
 /// A secret that decrypts files.
-pub enum Key {
+pub(crate) enum Key {
     /// A passphrase.
     Passphrase(Zeroizing<String>),
     /// Secret keys, one per line, as `age-keygen` writes them.
@@ -38,12 +38,12 @@ pub enum Key {
 }
 
 /// The recipients to which a file is encrypted.
-pub type Recipients = Vec<Box<dyn Recipient + Send>>;
+pub(crate) type Recipients = Vec<Box<dyn Recipient + Send>>;
 
 impl Key {
     /// Interprets user input as a secret key if it has the key prefix, and as a passphrase
     /// otherwise.
-    pub fn parse(text: Zeroizing<String>) -> Result<Self, Failure> {
+    pub(crate) fn parse(text: Zeroizing<String>) -> Result<Self, Failure> {
         if text.is_empty() {
             return Err(Failure::input(
                 "an empty passphrase protects nothing: give another",
@@ -61,7 +61,7 @@ impl Key {
     }
 
     /// Reads an identity file written by `age-keygen`.
-    pub fn from_file(path: &Path) -> Result<Self, Failure> {
+    pub(crate) fn from_file(path: &Path) -> Result<Self, Failure> {
         let name = path.display().to_string();
         let text = read_private_text(path, MAX_IDENTITY_BYTES)?;
         let text = text.ok_or_else(|| Failure::input(format!("there is no file {name}")))?;
@@ -86,7 +86,7 @@ impl Key {
     }
 
     /// Returns the recipients to encrypt to, so that this key can decrypt the result.
-    pub fn recipients(&self) -> Result<Recipients, Failure> {
+    pub(crate) fn recipients(&self) -> Result<Recipients, Failure> {
         match self {
             Self::Passphrase(text) => {
                 let mut recipient = scrypt::Recipient::new(text.as_str().into());
@@ -103,7 +103,7 @@ impl Key {
     }
 
     /// Returns the public keys of the identities, one per line. A passphrase has none.
-    pub fn public_keys(&self) -> Result<String, Failure> {
+    pub(crate) fn public_keys(&self) -> Result<String, Failure> {
         let mut lines = Vec::new();
         if let Self::Identities(text) = self {
             IdentityFile::from_buffer(text.as_bytes())?.write_recipients_file(&mut lines)?;
@@ -129,7 +129,7 @@ impl Key {
 }
 
 /// Parses public keys given on the command line.
-pub fn parse_recipients(recipients: &[String]) -> Result<Recipients, Failure> {
+pub(crate) fn parse_recipients(recipients: &[String]) -> Result<Recipients, Failure> {
     recipients
         .iter()
         .map(|text| decode_recipient(text).map_err(Failure::input))
@@ -137,7 +137,7 @@ pub fn parse_recipients(recipients: &[String]) -> Result<Recipients, Failure> {
 }
 
 /// Validates a `--recipient` argument.
-pub fn parse_recipient(text: &str) -> Result<String, String> {
+pub(crate) fn parse_recipient(text: &str) -> Result<String, String> {
     decode_recipient(text).map_err(|error| error.to_string())?;
     Ok(text.trim().to_owned())
 }
@@ -184,13 +184,13 @@ fn x25519_recipient(text: &str) -> Option<Box<dyn Recipient + Send>> {
 }
 
 /// Returns whether the bytes are an age-encrypted file.
-pub fn is_encrypted(bytes: &[u8]) -> bool {
+pub(crate) fn is_encrypted(bytes: &[u8]) -> bool {
     let bytes = as_written(bytes);
     bytes.starts_with(ARMOR_HEADER) || bytes.starts_with(BINARY_HEADER)
 }
 
 /// Returns whether the bytes are an age-encrypted file in ASCII armor.
-pub fn is_armored(bytes: &[u8]) -> bool {
+pub(crate) fn is_armored(bytes: &[u8]) -> bool {
     as_written(bytes).starts_with(ARMOR_HEADER)
 }
 
@@ -216,7 +216,11 @@ fn encryptor(recipients: &Recipients) -> Result<Encryptor, Failure> {
 }
 
 /// Encrypts a file of any size as a stream. The copy appears complete or not at all.
-pub fn encrypt_file(source: &Path, copy: &Path, recipients: &Recipients) -> Result<(), Failure> {
+pub(crate) fn encrypt_file(
+    source: &Path,
+    copy: &Path,
+    recipients: &Recipients,
+) -> Result<(), Failure> {
     let encryptor = encryptor(recipients)?;
     obelysk_files::replace_with(copy, obelysk_files::Access::Umask, |file| {
         let mut writer = encryptor.wrap_output(file)?;
@@ -227,7 +231,7 @@ pub fn encrypt_file(source: &Path, copy: &Path, recipients: &Recipients) -> Resu
 }
 
 /// Encrypts bytes to the recipients, in ASCII armor if `armored` is set.
-pub fn encrypt_bytes(
+pub(crate) fn encrypt_bytes(
     bytes: &[u8],
     recipients: &Recipients,
     armored: bool,
@@ -244,7 +248,7 @@ pub fn encrypt_bytes(
 }
 
 /// Decrypts a file's bytes. `name` identifies the file in error messages.
-pub fn decrypt_bytes(
+pub(crate) fn decrypt_bytes(
     ciphertext: &[u8],
     key: &Key,
     name: &str,
@@ -304,7 +308,11 @@ fn describe_error(error: &DecryptError) -> String {
 
 /// Returns the key for decrypting a file: the identity file if given, otherwise the key in the
 /// environment, otherwise a passphrase typed by the user.
-pub fn key_for(ciphertext: &[u8], identity: Option<&Path>, name: &str) -> Result<Key, Failure> {
+pub(crate) fn key_for(
+    ciphertext: &[u8],
+    identity: Option<&Path>,
+    name: &str,
+) -> Result<Key, Failure> {
     if let Some(path) = identity {
         return Key::from_file(path);
     }
@@ -330,7 +338,7 @@ pub fn key_for(ciphertext: &[u8], identity: Option<&Path>, name: &str) -> Result
 
 /// Reads a new passphrase or secret key from the environment variable, or else prompts for it
 /// twice.
-pub fn new_key(variable: &str) -> Result<Key, Failure> {
+pub(crate) fn new_key(variable: &str) -> Result<Key, Failure> {
     if let Some(text) = from_env(variable) {
         return Key::parse(text);
     }

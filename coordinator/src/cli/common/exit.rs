@@ -7,7 +7,7 @@ use obelysk_sdk::error::ClusterError;
 
 /// The process exit code of a failed command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Code {
+pub(crate) enum Code {
     /// The proof was rejected, or a check of `model validate` or `model check` failed.
     Rejected = 1,
     /// Invalid usage, input text or files.
@@ -21,14 +21,14 @@ pub enum Code {
 }
 
 /// Text shown at the end of every command's help.
-pub const EXIT_CODES: &str = "Exit codes: 0 done or accepted, 1 proof rejected or check failed, 2 \
+pub(crate) const EXIT_CODES: &str = "Exit codes: 0 done or accepted, 1 proof rejected or check failed, 2 \
                               bad usage, input or files, 3 cluster or network failed, 4 internal \
                               error, 5 job still in progress.";
 
 /// An error together with its exit code. Errors of the SDK get the code that suits them. Other
 /// errors get [`Code::Input`] unless [`ExitCodeExt::code`] sets another code.
 #[derive(Debug)]
-pub struct Failure {
+pub(crate) struct Failure {
     /// Exit code.
     pub code: Code,
     /// The error, whose message says what went wrong and how to fix it.
@@ -37,7 +37,7 @@ pub struct Failure {
 
 impl Failure {
     /// Creates a failure for invalid usage, input or files.
-    pub fn input(message: impl std::fmt::Display) -> Self {
+    pub(crate) fn input(message: impl std::fmt::Display) -> Self {
         Self {
             code: Code::Input,
             error: anyhow::anyhow!("{message}"),
@@ -78,7 +78,7 @@ fn code_of(error: &Error) -> Code {
 }
 
 /// Extends `Result` with a way to choose an exit code other than the default [`Code::Input`].
-pub trait ExitCodeExt<T> {
+pub(crate) trait ExitCodeExt<T> {
     /// Converts the error into a [`Failure`] with the given exit code.
     fn code(self, code: Code) -> Result<T, Failure>;
 }

@@ -13,7 +13,7 @@ use obelysk_runtime::inference::generation_devices::GenerationDevices;
 
 /// Options of speculative decoding.
 #[derive(Debug, Args)]
-pub struct DraftArgs {
+pub(crate) struct DraftArgs {
     /// Drafts for speculative decoding on the cluster's nodes: prompt, none, or a smaller published
     /// model with the same tokenizer. The tokens are the same with each.
     #[arg(
@@ -28,7 +28,7 @@ pub struct DraftArgs {
 
 /// Options that select the device that generates tokens.
 #[derive(Debug, Args)]
-pub struct GenerationDeviceArgs {
+pub(crate) struct GenerationDeviceArgs {
     /// Device to generate on: cpu, cuda for all GPUs, cuda:N for GPU N, or a list such as cuda:0,1.
     /// Only int16 decoders use a GPU, and the tokens are the same everywhere [default: cpu].
     #[arg(long, value_name = "DEVICE")]
@@ -40,7 +40,7 @@ pub struct GenerationDeviceArgs {
 
 impl GenerationDeviceArgs {
     /// Opens and prints the selected GPUs, if any.
-    pub fn open(&self, out: &Out, home: &Home) -> Result<GenerationDevices, Failure> {
+    pub(crate) fn open(&self, out: &Out, home: &Home) -> Result<GenerationDevices, Failure> {
         let choice = device::parse_choice(&self.selection())?;
         let mut gpus = device::open(home, &choice)?;
         device::print_gpus(out, &gpus);
@@ -49,12 +49,12 @@ impl GenerationDeviceArgs {
     }
 
     /// Returns the options that register a model on the selected device, for its first use.
-    pub fn register_options(&self) -> Result<RegisterOptions, Failure> {
+    pub(crate) fn register_options(&self) -> Result<RegisterOptions, Failure> {
         register::options_on(&self.selection())
     }
 
     /// Returns the same selection in the form that commands that prove have.
-    pub fn selection(&self) -> DeviceArgs {
+    pub(crate) fn selection(&self) -> DeviceArgs {
         DeviceArgs {
             device: self.device.clone(),
             gpu_only: self.gpu_only,

@@ -5,7 +5,7 @@ use super::output::Out;
 use obelysk_coordinator::SdkExtension;
 use obelysk_runtime::cluster::remote::{self, ClusterClient};
 use obelysk_runtime::host::Host;
-pub use obelysk_runtime::models::home::name_of;
+pub(crate) use obelysk_runtime::models::home::name_of;
 use obelysk_runtime::models::home::{self, HomeFolder};
 use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_sdk::{Error, Model};
@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 /// The home folder, in which Obelysk stores its data.
 #[derive(Clone, Debug)]
-pub struct Home(HomeFolder);
+pub(crate) struct Home(HomeFolder);
 
 impl std::ops::Deref for Home {
     type Target = HomeFolder;
@@ -27,24 +27,24 @@ impl std::ops::Deref for Home {
 
 impl Home {
     /// Resolves the home folder as [`HomeFolder::find`] does.
-    pub fn find(explicit: Option<PathBuf>) -> Result<Self, Failure> {
+    pub(crate) fn find(explicit: Option<PathBuf>) -> Result<Self, Failure> {
         Ok(Self(HomeFolder::find(explicit)?))
     }
 
     /// Returns the SDK's handle to this folder, which reports its progress through `out`.
-    pub fn sdk(&self, out: &Out) -> obelysk_sdk::Home {
+    pub(crate) fn sdk(&self, out: &Out) -> obelysk_sdk::Home {
         self.sdk_with_host(out.clone())
     }
 
     /// Like [`Self::sdk`], with any receiver of the progress.
-    pub fn sdk_with_host(&self, host: impl Host + Send + 'static) -> obelysk_sdk::Home {
+    pub(crate) fn sdk_with_host(&self, host: impl Host + Send + 'static) -> obelysk_sdk::Home {
         obelysk_sdk::Home::from_folder(self.0.clone(), Arc::new(host))
             .prefer_paths(true)
             .extension(SdkExtension::default().program(this_program()))
     }
 
     /// Like [`Self::open`], for a command that goes on with the SDK.
-    pub fn open_registered(&self, out: &Out, model: &str) -> Result<Model, Failure> {
+    pub(crate) fn open_registered(&self, out: &Out, model: &str) -> Result<Model, Failure> {
         self.sdk(out)
             .open_registered(model)
             .map_err(|error| self.explain(error))
@@ -52,12 +52,12 @@ impl Home {
 
     /// Opens a model that is already registered. [`crate::cli::model::register::open`] also
     /// registers presets and `hf:` names on first use.
-    pub fn open(&self, model: &str) -> Result<ModelFolder, Failure> {
+    pub(crate) fn open(&self, model: &str) -> Result<ModelFolder, Failure> {
         self.0.open(model).map_err(|error| self.explain(error))
     }
 
     /// Like [`Self::open`], but also finds the models that the cluster `remote` publishes.
-    pub fn open_or_fetch(
+    pub(crate) fn open_or_fetch(
         &self,
         out: &Out,
         remote: Option<&ClusterClient>,
@@ -68,7 +68,7 @@ impl Home {
 
     /// Adds the remedy to an error about a name that only a cluster has given to a model. Such a
     /// name is never resolved without `--coordinator`, or a prover could choose a verifier's model.
-    pub fn explain(&self, error: Error) -> Failure {
+    pub(crate) fn explain(&self, error: Error) -> Failure {
         let (Error::UnknownModel { name, .. } | Error::NotRegistered(name)) = &error else {
             return error.into();
         };
@@ -86,7 +86,7 @@ impl Home {
 
     /// Opens the models that a cluster will use: the named ones, or all registered models if
     /// `models` is empty. Models with hidden weights are included only when named explicitly.
-    pub fn open_all(&self, models: &[String]) -> Result<Vec<ModelFolder>, Failure> {
+    pub(crate) fn open_all(&self, models: &[String]) -> Result<Vec<ModelFolder>, Failure> {
         let names = if models.is_empty() {
             self.names()
         } else {
@@ -112,7 +112,7 @@ impl Home {
 }
 
 /// Returns the running binary, on Linux even if its file has been replaced by another release.
-pub fn this_program() -> PathBuf {
+pub(crate) fn this_program() -> PathBuf {
     if cfg!(target_os = "linux") {
         "/proc/self/exe".into()
     } else {
@@ -121,17 +121,17 @@ pub fn this_program() -> PathBuf {
 }
 
 /// Writes a file atomically: it appears complete or not at all.
-pub fn write_atomic(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
+pub(crate) fn write_atomic(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     Ok(home::write_atomic(path, bytes)?)
 }
 
 /// Like [`write_atomic`], for a file that only its owner may read, such as one with a prompt.
-pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
+pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     Ok(home::write_private(path, bytes)?)
 }
 
 /// Reads a file of at most `limit` bytes.
-pub fn read_bounded(path: &Path, limit: u64) -> Result<Vec<u8>, Failure> {
+pub(crate) fn read_bounded(path: &Path, limit: u64) -> Result<Vec<u8>, Failure> {
     let read_error =
         |e: std::io::Error| Failure::input(format!("cannot read {}: {e}", path.display()));
     let file_bytes = std::fs::metadata(path).map_err(read_error)?.len();
@@ -145,7 +145,7 @@ pub fn read_bounded(path: &Path, limit: u64) -> Result<Vec<u8>, Failure> {
 }
 
 /// Like [`read_bounded`], for a text file.
-pub fn read_bounded_text(path: &Path, limit: u64) -> Result<String, Failure> {
+pub(crate) fn read_bounded_text(path: &Path, limit: u64) -> Result<String, Failure> {
     let bytes = read_bounded(path, limit)?;
     let text = obelysk_files::decode_text(&bytes).map(Cow::into_owned);
     text.map_err(|error| Failure::input(format!("{}: {error}", path.display())))

@@ -10,7 +10,7 @@ const ITEMS_PER_SEGMENT: usize = WorkKind::OF_GROUP.len();
 
 /// Counts a job's completed steps over all kinds of work.
 #[derive(Default)]
-pub struct StepCounter(BTreeMap<String, u32>);
+pub(crate) struct StepCounter(BTreeMap<String, u32>);
 
 impl StepCounter {
     /// Records a phase's progress and returns the total number of completed steps.
@@ -23,14 +23,14 @@ impl StepCounter {
     }
 
     /// Records a phase's progress and returns the job's overall progress in percent.
-    pub fn percent(&mut self, segments: usize, phase: &str, done: u32, total: u32) -> u8 {
+    pub(crate) fn percent(&mut self, segments: usize, phase: &str, done: u32, total: u32) -> u8 {
         let total_steps = (segments * ITEMS_PER_SEGMENT).max(1) as u64;
         (self.record(phase, done, total) * 100 / total_steps).min(100) as u8
     }
 }
 
 /// A progress bar for a job.
-pub struct JobBar(ProgressBar, StepCounter);
+pub(crate) struct JobBar(ProgressBar, StepCounter);
 
 impl Drop for JobBar {
     fn drop(&mut self) {
@@ -39,14 +39,14 @@ impl Drop for JobBar {
 }
 
 impl JobBar {
-    pub fn new(out: &Out, segments: usize) -> Self {
+    pub(crate) fn new(out: &Out, segments: usize) -> Self {
         Self(
             out.bar(segments * ITEMS_PER_SEGMENT, "forward"),
             StepCounter::default(),
         )
     }
 
-    pub fn update(
+    pub(crate) fn update(
         &mut self,
         phase: &str,
         done: u32,

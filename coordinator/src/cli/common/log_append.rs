@@ -7,10 +7,10 @@ use serde_json::Value;
 use std::path::Path;
 
 /// Name of the log folder inside a server's state folder.
-pub const LOG_FOLDER: &str = "log";
+pub(crate) const LOG_FOLDER: &str = "log";
 
 /// Classifies a request as a chat or a completion by the shape of its input.
-pub fn request_kind(input: &Value) -> Kind {
+pub(crate) fn request_kind(input: &Value) -> Kind {
     let has_messages = input
         .as_array()
         .is_some_and(|list| list.iter().any(Value::is_object));
@@ -22,7 +22,7 @@ pub fn request_kind(input: &Value) -> Kind {
 }
 
 /// Returns the finish reason that `serve` would report.
-pub const fn finish_reason(ended: bool) -> &'static str {
+pub(crate) const fn finish_reason(ended: bool) -> &'static str {
     if ended { "stop" } else { "length" }
 }
 
@@ -30,7 +30,7 @@ pub const fn finish_reason(ended: bool) -> &'static str {
 ///
 /// # Errors
 /// Fails if the log is invalid or the disk is full.
-pub fn append(folder: &Path, answers: Vec<Answer>) -> Result<(), Failure> {
+pub(crate) fn append(folder: &Path, answers: Vec<Answer>) -> Result<(), Failure> {
     let (log, _) = Log::open(folder)?;
     runtime()?.block_on(async {
         for answer in answers {

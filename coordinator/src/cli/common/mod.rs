@@ -1,18 +1,18 @@
 //! Holds what commands of several groups share: output, exit codes, the home folder and devices.
 
-pub mod bid;
-pub mod device;
+pub(crate) mod bid;
+pub(crate) mod device;
 #[cfg(feature = "serve")]
-pub mod encryption;
-pub mod exit;
-pub mod generation_device;
-pub mod home;
-pub mod job_progress;
-pub mod log_append;
+pub(crate) mod encryption;
+pub(crate) mod exit;
+pub(crate) mod generation_device;
+pub(crate) mod home;
+pub(crate) mod job_progress;
+pub(crate) mod log_append;
 #[cfg(feature = "otlp")]
-pub mod otlp;
-pub mod output;
-pub mod progress;
-pub mod shell;
-pub mod signals;
-pub mod transport;
+pub(crate) mod otlp;
+pub(crate) mod output;
+pub(crate) mod progress;
+pub(crate) mod shell;
+pub(crate) mod signals;
+pub(crate) mod transport;

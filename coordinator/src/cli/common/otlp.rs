@@ -5,6 +5,10 @@
 //! and the lease ([`obelysk_net::trace`]). Only job spans are exported. They contain no model
 //! input, no network addresses and no names other than node names. Spans that the collector does
 //! not accept are dropped, so exporting never blocks work.
+//!
+//! `opentelemetry-otlp` would replace only the request and its JSON, about 80 lines: the layer that derives
+//! the ids would stay. It needs four more OpenTelemetry crates, protobuf's and a client of its own for that,
+//! and it would not use the settings of the client that all other requests share.
 
 use obelysk_net::trace::{LeaseSpan, hex, job_span_id};
 use serde_json::{Value, json};
@@ -28,7 +32,7 @@ const MAX_BATCH: usize = 512;
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Returns the tracing layer that exports spans, or `None` if no endpoint is set.
-pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> Option<impl Layer<S>> {
+pub(crate) fn layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> Option<impl Layer<S>> {
     let endpoint = std::env::var(DEFAULT_ENDPOINT)
         .ok()
         .filter(|text| !text.is_empty())?;

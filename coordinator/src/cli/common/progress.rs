@@ -10,10 +10,10 @@ use serde_json::Value;
 use std::pin::Pin;
 
 /// Prints nothing, for a command that makes requests of its own and reports only their results.
-pub struct Muted(Out);
+pub(crate) struct Muted(Out);
 
 impl Muted {
-    pub const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self(Out::silent())
     }
 }

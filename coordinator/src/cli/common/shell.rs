@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 
 /// Quotes an argument so that a shell reads it back unchanged.
-pub fn quote(arg: impl AsRef<OsStr>) -> String {
+pub(crate) fn quote(arg: impl AsRef<OsStr>) -> String {
     let text = arg.as_ref().to_string_lossy();
     if !text.is_empty()
         && text

@@ -11,7 +11,7 @@ use std::task::{Context, Waker};
 const SIGNAL_EXIT_BASE: i32 = 128;
 
 /// Set before the first job by a command that exits by itself after Ctrl-C.
-pub static COMMAND_HANDLES_CTRL_C: AtomicBool = AtomicBool::new(false);
+pub(crate) static COMMAND_HANDLES_CTRL_C: AtomicBool = AtomicBool::new(false);
 
 /// Whether a signal ends the process. One flag suffices, because a command waits for one job at a time.
 static EXIT_ON_SIGNAL: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| {
@@ -43,7 +43,7 @@ impl Drop for RunningJob {
 
 /// Starts listening for `signal` now, instead of when it is awaited. A service must do so before it
 /// prints its address, because a script may stop it straight away.
-pub fn listen_now(signal: impl Future<Output = ()>) -> impl Future<Output = ()> {
+pub(crate) fn listen_now(signal: impl Future<Output = ()>) -> impl Future<Output = ()> {
     let mut signal = Box::pin(signal);
     let first_poll = signal
         .as_mut()
@@ -56,7 +56,7 @@ pub fn listen_now(signal: impl Future<Output = ()>) -> impl Future<Output = ()> 
 }
 
 /// Completes when the user cancels a cluster job. If it is dropped first, later signals end the process.
-pub async fn cancellation() {
+pub(crate) async fn cancellation() {
     EXIT_ON_SIGNAL.store(false, Ordering::SeqCst);
     let job = RunningJob;
     obelysk_node::worker::stop_signal().await;

@@ -11,7 +11,7 @@ const TRANSPORT_VARIABLE: &str = "OBELYSK_TRANSPORT";
 const WANTED_OPEN_FILES: u64 = 8192;
 
 /// Sets this process's default transport from the flag, or else from the environment.
-pub fn select(flag: Option<Transport>) -> Result<(), Failure> {
+pub(crate) fn select(flag: Option<Transport>) -> Result<(), Failure> {
     let variable = std::env::var_os(TRANSPORT_VARIABLE).filter(|value| !value.is_empty());
     let transport = match (flag, variable) {
         (Some(transport), _) => transport,
@@ -27,7 +27,7 @@ pub fn select(flag: Option<Transport>) -> Result<(), Failure> {
 
 /// Raises the soft limit on open files (often 1,024) as far as needed and allowed. Each TCP peer
 /// uses one file descriptor.
-pub fn raise_open_file_limit() {
+pub(crate) fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let target_limit = limit
         .maximum

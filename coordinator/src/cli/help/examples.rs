@@ -5,7 +5,7 @@ pub(super) const TABLE: &str = include_str!("examples.txt");
 
 /// Returns the example command lines of the command at `path`, such as `model register`. The
 /// top-level command has the empty path.
-pub fn examples(path: &str) -> impl Iterator<Item = &'static str> + use<> {
+pub(crate) fn examples(path: &str) -> impl Iterator<Item = &'static str> + use<> {
     let title = format!("[{path}]");
     TABLE
         .lines()

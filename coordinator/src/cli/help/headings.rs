@@ -2,7 +2,7 @@
 //! have no entry here, so they come first, under "Options".
 
 /// Heading of the options that every command accepts.
-pub const GLOBAL: &str = "Global options";
+pub(crate) const GLOBAL: &str = "Global options";
 const GLOBAL_FLAGS: &str = "json verbose log-format home transport";
 
 /// A heading, and the long flags under it, separated by spaces.
@@ -260,7 +260,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
 ];
 
 /// Returns the heading under which the command at `path` lists a long flag, if it has one.
-pub fn heading(path: &str, flag: &str) -> Option<&'static str> {
+pub(crate) fn heading(path: &str, flag: &str) -> Option<&'static str> {
     let contains_flag = |flags: &str| flags.split(' ').any(|other| other == flag);
     if contains_flag(GLOBAL_FLAGS) {
         return Some(GLOBAL);

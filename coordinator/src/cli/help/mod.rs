@@ -16,7 +16,7 @@ use crate::cli::{features, pipeline_spellings};
 use clap::builder::{StyledStr, Styles};
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory as _, FromArgMatches as _};
-pub use examples::examples;
+pub(crate) use examples::examples;
 use std::fmt::Write as _;
 
 /// The top-level commands by heading, in the order in which `obelysk --help` lists them.
@@ -39,7 +39,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
 
 /// Parses the process's arguments, and also returns the paths among them. Exits with 0 after printing
 /// help, and with 2 for bad usage.
-pub fn parse() -> (Cli, CommandFiles) {
+pub(crate) fn parse() -> (Cli, CommandFiles) {
     let mut command = command();
     let words = pipeline_spellings::translate(&command, std::env::args_os().collect());
     let mut matches = command
@@ -57,7 +57,7 @@ pub fn parse() -> (Cli, CommandFiles) {
 }
 
 /// Returns the command tree with its help layout.
-pub fn command() -> Command {
+pub(crate) fn command() -> Command {
     let root = lay_out(Cli::command(), "");
     let root = features::missing().fold(root, |root, feature| feature.add_placeholders(root, ""));
     let template = root_template(&root);

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 /// Arguments of `model check`.
 #[derive(Debug, clap::Args)]
-pub struct CheckArgs {
+pub(crate) struct CheckArgs {
     /// Registration to check: a registered model's name, its folder, or its registered.obr file.
     registration: String,
     /// Published model to compare with: a preset, a folder with a float or integer model, a GGUF
@@ -32,7 +32,7 @@ pub struct CheckArgs {
 }
 
 /// Runs `model check`.
-pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
     let source = args.source.as_deref().map(|text| args.base.source(text));
     if let Some((tokens, file)) = args.tokens.zip(args.text_file.as_ref()) {
         let request = LongText {

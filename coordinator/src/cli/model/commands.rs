@@ -36,7 +36,7 @@ use std::ops::Range;
 use std::path::Path;
 
 /// Runs a model command.
-pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure> {
     match command {
         ModelCommand::List => list(out, home),
         ModelCommand::Fetch { from, out: dest } => {
@@ -159,7 +159,7 @@ fn fetch(
 }
 
 /// Prints the limits of a model that was registered for a purpose.
-pub fn print_limits(out: &Out, limits: &Limits) {
+pub(crate) fn print_limits(out: &Out, limits: &Limits) {
     let size = format_size(limits.proof_bytes);
     out.field(
         "proof size",
@@ -176,7 +176,7 @@ pub fn print_limits(out: &Out, limits: &Limits) {
 }
 
 /// Prints the result of a successful registration.
-pub fn print_registered(out: &Out, name: &str, model: &Model, limits: Option<&Limits>) {
+pub(crate) fn print_registered(out: &Out, name: &str, model: &Model, limits: Option<&Limits>) {
     let max_proofs = model.registration().max_proofs();
     let mut result = json!({ "name": name, "model_id": hex(&model.id()), "folder": model.path(), "hidden": max_proofs.is_some(), "proofs_left": max_proofs });
     if let Some(limits) = limits {
@@ -366,7 +366,7 @@ fn list_registered(out: &Out, home: &Home) -> Result<Value, Failure> {
 const DEFAULT_SHOWN_TOKENS: usize = 128;
 
 /// The description of a model's openings in `model show`.
-pub struct Openings {
+pub(crate) struct Openings {
     /// The security of a proof in the model's default mode.
     pub bits: f64,
     /// The security of a proof with aggregated openings, and the heading under which it is printed.
@@ -589,7 +589,7 @@ fn print_security(out: &Out, budget: &[soundness::Entry]) {
 }
 
 /// Returns the model's fidelity report, if it exists and the model id covers it.
-pub fn fidelity_report(out: &Out, model: &ModelFolder) -> Option<Value> {
+pub(crate) fn fidelity_report(out: &Out, model: &ModelFolder) -> Option<Value> {
     let report = ModelFiles::of(model).fidelity();
     report.unwrap_or_else(|error| {
         out.note(&format!("the fidelity report is left out: {error}"));
@@ -599,7 +599,7 @@ pub fn fidelity_report(out: &Out, model: &ModelFolder) -> Option<Value> {
 
 /// Prints a fidelity report. Another release may have written it, so every field is treated as
 /// optional.
-pub fn print_fidelity(out: &Out, report: &Value) {
+pub(crate) fn print_fidelity(out: &Out, report: &Value) {
     let number = |path: &str| {
         report
             .pointer(path)

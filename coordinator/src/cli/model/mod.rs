@@ -1,7 +1,7 @@
 //! Implements `obelysk model`, which lists, downloads, registers and inspects models.
 
-pub mod check;
-pub mod commands;
-pub mod register;
-pub mod register_cluster;
-pub mod validate;
+pub(crate) mod check;
+pub(crate) mod commands;
+pub(crate) mod register;
+pub(crate) mod register_cluster;
+pub(crate) mod validate;

@@ -10,19 +10,21 @@ use crate::cli::common::output::Out;
 use obelysk_model::fetch::Source;
 use obelysk_model::preset::{self, Preset};
 use obelysk_runtime::models::known::FINE_SUFFIX;
-pub use obelysk_runtime::models::local_source::{LocalSource, is_model_file};
+pub(crate) use obelysk_runtime::models::local_source::{LocalSource, is_model_file};
 use obelysk_runtime::models::model_folder::ModelFolder;
-pub use obelysk_runtime::models::sources::{cache_folder, default_name, find_preset};
+pub(crate) use obelysk_runtime::models::sources::{cache_folder, default_name, find_preset};
 use obelysk_runtime::models::{adapters, resolve, sources};
 use obelysk_runtime::register::on_cluster;
-pub use obelysk_runtime::register::{LayoutRequest, Recipe, folder_bytes, old_registration_path};
+pub(crate) use obelysk_runtime::register::{
+    LayoutRequest, Recipe, folder_bytes, old_registration_path,
+};
 #[cfg(feature = "tools")]
-pub use obelysk_runtime::register::{open_encoder, register as register_with};
-pub use obelysk_sdk::{Basis, Precision, RegisterOptions, Security, TestText};
+pub(crate) use obelysk_runtime::register::{open_encoder, register as register_with};
+pub(crate) use obelysk_sdk::{Basis, Precision, RegisterOptions, Security, TestText};
 use std::path::Path;
 
 /// Runs `model register`.
-pub fn run(out: &Out, home: &Home, args: RegisterArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: RegisterArgs) -> Result<(), Failure> {
     let source = &args.base.source(&args.source);
     let name = args
         .name
@@ -71,7 +73,7 @@ pub fn run(out: &Out, home: &Home, args: RegisterArgs) -> Result<(), Failure> {
 
 /// Arguments of `model convert`.
 #[derive(Debug, clap::Args)]
-pub struct ConvertArgs {
+pub(crate) struct ConvertArgs {
     /// A registered model's name or folder, a preset, or hf:OWNER/NAME.
     model: String,
     /// Name to register the result under [default: the model's name, followed by -fine].
@@ -85,7 +87,7 @@ pub struct ConvertArgs {
 }
 
 /// Runs `model convert`, which registers the folder of a model again.
-pub fn convert(out: &Out, home: &Home, args: ConvertArgs) -> Result<(), Failure> {
+pub(crate) fn convert(out: &Out, home: &Home, args: ConvertArgs) -> Result<(), Failure> {
     let options = args.encoder.into_options()?;
     let original = with_weights(open_with(out, home, &args.model, options)?)?;
     let name = (args.name).unwrap_or_else(|| format!("{}{FINE_SUFFIX}", name_of(&original)));
@@ -102,7 +104,7 @@ pub fn convert(out: &Out, home: &Home, args: ConvertArgs) -> Result<(), Failure>
 
 /// The option that names an adapter's base model.
 #[derive(Debug, clap::Args)]
-pub struct BaseArgs {
+pub(crate) struct BaseArgs {
     /// Base model of a LoRA adapter, as any source [default: the one that the adapter names].
     #[arg(long, value_name = "SOURCE", requires = "source")]
     base: Option<String>,
@@ -110,14 +112,14 @@ pub struct BaseArgs {
 
 impl BaseArgs {
     /// Returns the source that stands for `source` on this base.
-    pub fn source(&self, source: &str) -> String {
+    pub(crate) fn source(&self, source: &str) -> String {
         adapters::with_base(source, self.base.as_deref())
     }
 }
 
 /// Options that select the device on which a registration encodes and hashes weights.
 #[derive(Debug, clap::Args)]
-pub struct EncoderArgs {
+pub(crate) struct EncoderArgs {
     /// Device that encodes and hashes the weights: cpu, or cuda:N for GPU N; of a list, the first
     /// is used. The result is the same. If the GPU fails, the CPU takes over with a warning
     /// [default: cpu].
@@ -130,7 +132,7 @@ pub struct EncoderArgs {
 
 impl EncoderArgs {
     /// Returns the default options of a registration, on the selected device.
-    pub fn into_options(self) -> Result<RegisterOptions, Failure> {
+    pub(crate) fn into_options(self) -> Result<RegisterOptions, Failure> {
         options_on(&DeviceArgs {
             device: self.device,
             gpu_only: self.gpu_only,
@@ -139,14 +141,14 @@ impl EncoderArgs {
 }
 
 /// Returns the default options of a registration, on the device of a command that proves.
-pub fn options_on(args: &DeviceArgs) -> Result<RegisterOptions, Failure> {
+pub(crate) fn options_on(args: &DeviceArgs) -> Result<RegisterOptions, Failure> {
     Ok(RegisterOptions::default()
         .device(device::parse_choice(args)?)
         .gpu_only(args.gpu_only))
 }
 
 /// Parses the source arguments. Also returns the preset if the source was given with `--preset`.
-pub fn parse_source(source_args: &SourceArgs) -> Result<(Source, Option<Preset>), Failure> {
+pub(crate) fn parse_source(source_args: &SourceArgs) -> Result<(Source, Option<Preset>), Failure> {
     if let Some(name) = &source_args.preset {
         let preset = preset::named(name)?;
         return Ok((sources::preset_source(&preset), Some(preset)));
@@ -159,17 +161,21 @@ pub fn parse_source(source_args: &SourceArgs) -> Result<(Source, Option<Preset>)
 
 /// Opens the model of a `--model` option: a registered name, a folder, a `registered.obr` file, a
 /// preset or an `hf:` name. The last two are downloaded and registered on first use.
-pub fn open(out: &Out, home: &Home, model: &str) -> Result<ModelFolder, Failure> {
+pub(crate) fn open(out: &Out, home: &Home, model: &str) -> Result<ModelFolder, Failure> {
     open_with(out, home, model, RegisterOptions::default())
 }
 
 /// Like [`open`], for a command that goes on with the SDK.
-pub fn open_model(out: &Out, home: &Home, model: &str) -> Result<obelysk_sdk::Model, Failure> {
+pub(crate) fn open_model(
+    out: &Out,
+    home: &Home,
+    model: &str,
+) -> Result<obelysk_sdk::Model, Failure> {
     with_advice(home, model, || home.sdk(out).open(model))
 }
 
 /// Like [`open`], but a first use registers the model on the device that `options` select.
-pub fn open_with(
+pub(crate) fn open_with(
     out: &Out,
     home: &Home,
     model: &str,
@@ -181,7 +187,7 @@ pub fn open_with(
 }
 
 /// Opens `model` with `open`, and adds the command line's advice to a failure.
-pub fn with_advice<T>(
+pub(crate) fn with_advice<T>(
     home: &Home,
     model: &str,
     open: impl FnOnce() -> Result<T, obelysk_sdk::Error>,
@@ -195,7 +201,7 @@ pub fn with_advice<T>(
 }
 
 /// Refuses a model without weights, for a command that only runs it on this machine.
-pub fn with_weights(model: ModelFolder) -> Result<ModelFolder, Failure> {
+pub(crate) fn with_weights(model: ModelFolder) -> Result<ModelFolder, Failure> {
     let remedy = "this command does not use a running cluster, so run it on a machine that has \
                   them, or register the model here";
     obelysk_runtime::cluster::remote::require_local_weights(&model, remedy)?;

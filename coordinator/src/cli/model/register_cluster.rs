@@ -12,7 +12,7 @@ use std::time::Duration;
 /// Options for registering a model on a cluster.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Registration by a cluster")]
-pub struct ClusterArgs {
+pub(crate) struct ClusterArgs {
     /// Register on the cluster at this address: its nodes download, quantise and commit the layers,
     /// and the model is published there. SOURCE must be a preset, `hf:OWNER/NAME`,
     /// `s3://BUCKET/FOLDER` or `https://HOST/FOLDER`. Run the command again to resume.
@@ -45,7 +45,7 @@ pub struct ClusterArgs {
 
 impl ClusterArgs {
     /// Returns the cluster that is to register the model, if there is one.
-    pub fn options(&self) -> Option<ClusterRegisterOptions> {
+    pub(crate) fn options(&self) -> Option<ClusterRegisterOptions> {
         Some(
             ClusterRegisterOptions::new(self.coordinator.clone()?)
                 .credential(self.admin.clone())
@@ -57,7 +57,7 @@ impl ClusterArgs {
 }
 
 /// Prints a registration that continues without this process.
-pub fn print_detached(out: &Out, args: &ClusterArgs, name: &str, job: &Accepted) {
+pub(crate) fn print_detached(out: &Out, args: &ClusterArgs, name: &str, job: &Accepted) {
     out.json(&serde_json::json!({ "job": job.job, "joined": job.is_joined, "name": name }));
     out.field("job", job.job);
     let address = args.coordinator.as_deref().unwrap_or_default();
@@ -65,7 +65,7 @@ pub fn print_detached(out: &Out, args: &ClusterArgs, name: &str, job: &Accepted)
 }
 
 /// Prints the result of a registration by a cluster.
-pub fn print(out: &Out, name: &str, model: &PublishedModel) {
+pub(crate) fn print(out: &Out, name: &str, model: &PublishedModel) {
     out.json(model.report());
     out.field("registered", name);
     out.field("model id", hex(&model.id()));

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 /// The options of `verify` that concern checkpoints.
 #[derive(Debug, Args)]
-pub struct CheckpointArgs {
+pub(crate) struct CheckpointArgs {
     /// Let a continued proof start from this checkpoint, which `--save-checkpoint` stored. Never take it
     /// from the prover: a false one makes any answer pass. Can be repeated.
     #[arg(long, value_name = "FILE", conflicts_with = "batch")]
@@ -43,7 +43,7 @@ struct Ancestor<'a> {
 }
 
 /// The checkpoints that one command has, with their origins.
-pub struct Ancestors<'a> {
+pub(crate) struct Ancestors<'a> {
     args: &'a VerifyArgs,
     known: Vec<Ancestor<'a>>,
     /// The checkpoints that the proofs of the verdict name as their parents.
@@ -54,7 +54,7 @@ pub struct Ancestors<'a> {
 
 impl<'a> Ancestors<'a> {
     /// Reads the stored checkpoints.
-    pub fn read(args: &'a VerifyArgs) -> Result<Self, Failure> {
+    pub(crate) fn read(args: &'a VerifyArgs) -> Result<Self, Failure> {
         let mut known = Vec::new();
         for (index, path) in args.checkpoints.checkpoint.iter().enumerate() {
             let checkpoint = Checkpoint::read(&read_bounded(path, MAX_PROOF_BYTES)?)
@@ -82,7 +82,7 @@ impl<'a> Ancestors<'a> {
     }
 
     /// Verifies the proofs before the last one, one at a time, and stops at the first that is rejected.
-    pub fn verify_earlier(&mut self, model: &Model) -> Result<(), Failure> {
+    pub(crate) fn verify_earlier(&mut self, model: &Model) -> Result<(), Failure> {
         for path in self.args.earlier_proofs() {
             let proof = read_bounded(path, MAX_PROOF_BYTES)?;
             let needed = needed_checkpoint(&proof);
@@ -107,24 +107,24 @@ impl<'a> Ancestors<'a> {
     }
 
     /// Fails if an earlier proof was rejected.
-    pub fn check(&self) -> anyhow::Result<()> {
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
         (self.rejection.as_ref()).map_or(Ok(()), |reason| Err(anyhow::anyhow!("{reason}")))
     }
 
     /// Records that the verdict will rest on this proof.
-    pub fn add_proof(&mut self, proof: &[u8]) {
+    pub(crate) fn add_proof(&mut self, proof: &[u8]) {
         if self.rejection.is_none() {
             self.needed.extend(needed_checkpoint(proof));
         }
     }
 
     /// Returns the checkpoints, in the order in which a verifier searches them.
-    pub fn checkpoints(&self) -> impl Iterator<Item = &Checkpoint> {
+    pub(crate) fn checkpoints(&self) -> impl Iterator<Item = &Checkpoint> {
         self.known.iter().map(|known| &known.checkpoint)
     }
 
     /// Gives the verifier all checkpoints.
-    pub fn offer_to<'m>(&self, verifier: Verifier<'m>) -> Verifier<'m> {
+    pub(crate) fn offer_to<'m>(&self, verifier: Verifier<'m>) -> Verifier<'m> {
         self.checkpoints().fold(verifier, Verifier::checkpoint)
     }
 
@@ -144,19 +144,19 @@ impl<'a> Ancestors<'a> {
     }
 
     /// Returns the JSON key `trusted_checkpoints` of an accepted proof.
-    pub fn trusted_json(&self) -> Value {
+    pub(crate) fn trusted_json(&self) -> Value {
         let ids: Vec<String> = self.trusted().map(|it| hex(it.checkpoint.id())).collect();
         json!(ids)
     }
 
     /// Returns the id of a checkpoint that a proof needs, and that neither a file nor a proof gave.
-    pub fn missing(&self) -> Option<String> {
+    pub(crate) fn missing(&self) -> Option<String> {
         let missing = self.needed.iter().find(|id| self.find(id).is_none());
         missing.map(|id| hex(id))
     }
 
     /// Stores an accepted proof's checkpoint, if the caller asked for that.
-    pub fn save(&self, checkpoint: Option<&Checkpoint>) -> Result<(), Failure> {
+    pub(crate) fn save(&self, checkpoint: Option<&Checkpoint>) -> Result<(), Failure> {
         let Some(path) = &self.args.checkpoints.save_checkpoint else {
             return Ok(());
         };
@@ -170,7 +170,12 @@ impl<'a> Ancestors<'a> {
     }
 
     /// Prints what an accepted proof rests on, and its own checkpoint.
-    pub fn print(&self, out: &Out, checkpoint: Option<&Checkpoint>, inherited_tokens: usize) {
+    pub(crate) fn print(
+        &self,
+        out: &Out,
+        checkpoint: Option<&Checkpoint>,
+        inherited_tokens: usize,
+    ) {
         if checkpoint.is_some() {
             out.field("inherited", plural(inherited_tokens, "token"));
         }

@@ -17,7 +17,7 @@ use std::time::Instant;
 
 /// Arguments of `compress`.
 #[derive(Debug, Args)]
-pub struct CompressArgs {
+pub(crate) struct CompressArgs {
     /// Proof of greedy or sampled answers, or of an encoder's output, with up to 4,096 tokens.
     proof: PathBuf,
     /// The proof's model, as for `verify`. Its weights are not needed.
@@ -51,7 +51,7 @@ pub struct CompressArgs {
 }
 
 /// Converts an error of compressing. A command that rejects a proof must print the reason itself.
-pub fn report_rejection(out: &Out, error: obelysk_sdk::Error) -> Failure {
+pub(crate) fn report_rejection(out: &Out, error: obelysk_sdk::Error) -> Failure {
     let failure = Failure::from(error);
     if failure.code == Code::Rejected {
         crate::cli::print_failure(out, &failure);
@@ -60,7 +60,7 @@ pub fn report_rejection(out: &Out, error: obelysk_sdk::Error) -> Failure {
 }
 
 /// Fails if a file cannot be written, which is better learnt before minutes of work.
-pub fn check_writable(path: &Path) -> Result<(), Failure> {
+pub(crate) fn check_writable(path: &Path) -> Result<(), Failure> {
     let folder = path
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty());
@@ -70,7 +70,7 @@ pub fn check_writable(path: &Path) -> Result<(), Failure> {
 }
 
 /// Returns the options that compress a proof on the device or the cluster that has made it.
-pub fn where_proved(
+pub(crate) fn where_proved(
     device: &DeviceArgs,
     coordinator: Option<&str>,
     client: Option<&Path>,
@@ -86,7 +86,7 @@ pub fn where_proved(
 }
 
 /// Compresses the proof that `prove` has saved at `path`, where it was proved, and replaces the file.
-pub fn replace(
+pub(crate) fn replace(
     out: &Out,
     args: &ProveArgs,
     model: &Model,
@@ -110,7 +110,7 @@ pub fn replace(
 }
 
 /// Runs `compress`.
-pub fn run(out: &Out, home: &Home, args: &CompressArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &CompressArgs) -> Result<(), Failure> {
     let gpu = match &args.device {
         None | Some(DeviceChoice::Cpu) => None,
         Some(DeviceChoice::Cuda(indices)) if indices.len() == 1 => Some(indices[0]),

@@ -10,14 +10,14 @@ use clap::{ArgGroup, Args};
 use obelysk_protocol::circuit::descriptor::MAX_TOKENS;
 use obelysk_protocol::verifier::continued::is_continued;
 use obelysk_protocol::verifier::needed_checkpoint;
-use obelysk_runtime::proving::chain_job::Conflict;
+use obelysk_runtime::proving::chain::Conflict;
 use obelysk_sdk::{Parent, Proof, ProveOptions};
 use std::path::{Path, PathBuf};
 
 /// The options of `prove` that make a continued proof.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("continued").multiple(true).args(["earlier", "continuable"])))]
-pub struct ContinueArgs {
+pub(crate) struct ContinueArgs {
     /// Make a proof that a later one can continue. A long text is cut into links that fit the memory,
     /// and its answer may exceed 4,096 tokens.
     #[arg(long)]
@@ -33,13 +33,13 @@ pub struct ContinueArgs {
 
 impl ContinueArgs {
     /// Returns whether the proof is to be a continued one.
-    pub const fn is_given(&self) -> bool {
+    pub(crate) const fn is_given(&self) -> bool {
         self.continuable || self.earlier.is_some()
     }
 }
 
 /// The file that `--continue` names.
-pub struct Earlier {
+pub(crate) struct Earlier {
     parent: Parent,
     /// The arguments with which `verify` obtains its checkpoint.
     verify_args: String,
@@ -62,7 +62,7 @@ impl Earlier {
     }
 
     /// Returns the arguments that precede the new proof in its `verify` command.
-    pub fn verify_args(&self, proof: &Proof) -> &str {
+    pub(crate) fn verify_args(&self, proof: &Proof) -> &str {
         match proof.inherited_tokens() {
             0 => "",
             _ => &self.verify_args,
@@ -72,7 +72,7 @@ impl Earlier {
 
 /// Refuses the options that a continued proof cannot have, before a model or a cluster is opened.
 /// Returns the file that it continues, if any.
-pub fn read_earlier(args: &ProveArgs) -> Result<Option<Earlier>, Failure> {
+pub(crate) fn read_earlier(args: &ProveArgs) -> Result<Option<Earlier>, Failure> {
     if !args.continuing.is_given() {
         return Ok(None);
     }
@@ -92,7 +92,7 @@ pub fn read_earlier(args: &ProveArgs) -> Result<Option<Earlier>, Failure> {
 }
 
 /// Adds the options of a continued proof to the others.
-pub fn extend_options(
+pub(crate) fn extend_options(
     options: ProveOptions,
     args: &ContinueArgs,
     earlier: Option<&Earlier>,
@@ -108,7 +108,7 @@ pub fn extend_options(
 }
 
 /// Prints what a continued proof inherited and proved. Any other proof prints nothing.
-pub fn print(out: &Out, proof: &Proof, earlier: Option<&Earlier>) {
+pub(crate) fn print(out: &Out, proof: &Proof, earlier: Option<&Earlier>) {
     let (Some(checkpoint), Some(new_tokens), Some(links)) =
         (proof.checkpoint(), proof.new_tokens(), proof.links())
     else {

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 /// The options of a decoding, apart from its temperature and seed.
 #[derive(Debug, Args)]
-pub struct DecodingArgs {
+pub(crate) struct DecodingArgs {
     /// Sample only from the K most probable tokens, at most 32768; 0 sets no limit.
     #[arg(long, value_name = "K", requires = "temperature")]
     top_k: Option<u32>,
@@ -52,7 +52,7 @@ pub struct DecodingArgs {
 
 impl DecodingArgs {
     /// Returns the decoding with these options, which has no temperature or seed yet.
-    pub fn parse(&self) -> Result<Decoding, Failure> {
+    pub(crate) fn parse(&self) -> Result<Decoding, Failure> {
         let options = [
             (DecodingOption::TopK, self.top_k.map(f64::from)),
             (DecodingOption::TopP, self.top_p),
@@ -81,7 +81,7 @@ fn parse_bias(text: &str) -> Result<(u32, f64), &'static str> {
 /// The constraint on the text of each completion.
 #[derive(Debug, Args)]
 #[group(multiple = false)]
-pub struct ConstraintArgs {
+pub(crate) struct ConstraintArgs {
     /// Constrain the completion to JSON that satisfies the JSON schema in this file.
     #[arg(long, value_name = "FILE")]
     schema: Option<PathBuf>,
@@ -108,13 +108,13 @@ pub struct ConstraintArgs {
 
 impl ConstraintArgs {
     /// Returns whether there is a constraint.
-    pub fn is_given(&self) -> bool {
+    pub(crate) fn is_given(&self) -> bool {
         let has_choices = !self.choices.is_empty() || self.choices_file.is_some();
         self.schema.is_some() || !self.one_of.is_empty() || self.regex.is_some() || has_choices
     }
 
     /// Reads and compiles the constraint, if there is one.
-    pub fn parse(&self) -> Result<Option<Constraint>, Failure> {
+    pub(crate) fn parse(&self) -> Result<Option<Constraint>, Failure> {
         Ok(Some(
             match (&self.schema, &self.regex, &self.choices_file) {
                 (Some(path), ..) => Constraint::schema(&read_text(path)?)?,
@@ -128,7 +128,7 @@ impl ConstraintArgs {
     }
 
     /// Formats these flags for a shell. A proof has only the masks, so they cannot be read from it.
-    pub fn flags(&self) -> String {
+    pub(crate) fn flags(&self) -> String {
         let flag = |name: &str, value: &str| format!(" --{name} {}", quote(value));
         let schema = (self.schema.iter()).map(|path| flag("schema", &path.to_string_lossy()));
         let texts = self.one_of.iter().map(|text| flag("one-of", text));
@@ -145,7 +145,7 @@ impl ConstraintArgs {
 }
 
 /// Formats the flags that give a decoding's options and bias.
-pub fn flags(decoding: &Decoding) -> String {
+pub(crate) fn flags(decoding: &Decoding) -> String {
     let option = |(option, value): (DecodingOption, f64)| {
         format!(" --{} {value}", option.name().replace('_', "-"))
     };
@@ -156,14 +156,14 @@ pub fn flags(decoding: &Decoding) -> String {
 
 /// How the tokens of one completion were chosen, apart from its temperature and seed.
 #[derive(Clone, Debug, Default)]
-pub struct DecodingReport {
+pub(crate) struct DecodingReport {
     rules: Decoding,
     is_constrained: bool,
 }
 
 impl DecodingReport {
     /// Describes a completion with this decoding, whose tokens may have come from masks.
-    pub fn new(decoding: &Decoding, is_constrained: bool) -> Self {
+    pub(crate) fn new(decoding: &Decoding, is_constrained: bool) -> Self {
         Self {
             rules: decoding.rules(),
             is_constrained,
@@ -171,12 +171,12 @@ impl DecodingReport {
     }
 
     /// Returns whether there is no option, bias or constraint.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.rules.is_plain() && !self.is_constrained
     }
 
     /// Prints the report, unless it is empty.
-    pub fn print(&self, out: &Out) {
+    pub(crate) fn print(&self, out: &Out) {
         let mut parts = Vec::new();
         parts.extend((!self.rules.is_plain()).then(|| self.rules.to_string()));
         parts.extend(self.is_constrained.then(|| "constrained".to_owned()));
@@ -187,7 +187,7 @@ impl DecodingReport {
 
     /// Returns an entry of the JSON key `decoding`. It has only the keys that have an effect, under
     /// their names in a request to `serve`.
-    pub fn to_json(&self) -> Value {
+    pub(crate) fn to_json(&self) -> Value {
         let option = |(option, value): (DecodingOption, f64)| {
             // A reader may want an integer for `top_k`, and every reader takes one as a float.
             let value = if value.fract() == 0.0 {

@@ -12,7 +12,7 @@ use obelysk_protocol::verifier::aggregate::Accepted;
 /// temperature can search for a seed, so both must be given.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("signed_prompt").args(["prompt", "prompt_ids"]).multiple(true)))]
-pub struct DerivedSeedArgs {
+pub(crate) struct DerivedSeedArgs {
     /// Require a seed derived with this server key. You must have obtained the key, and
     /// the model id, before choosing the nonce.
     #[arg(long, value_name = "HEX", requires_all = ["seed_nonce", "seed_signature", "temperature", "signed_prompt"])]
@@ -43,7 +43,7 @@ impl DerivedSeedArgs {
 
     /// Returns the seed that the answer must have. The seed is known to be bound to the client's
     /// nonce only after [`Self::check`] has passed.
-    pub fn seed(&self) -> Option<u64> {
+    pub(crate) fn seed(&self) -> Option<u64> {
         self.seed_signature.map(|signature| signature.seed())
     }
 
@@ -52,7 +52,7 @@ impl DerivedSeedArgs {
     ///
     /// # Errors
     /// Fails if the server could have chosen that sequence's seed.
-    pub fn check(
+    pub(crate) fn check(
         &self,
         model_id: &Digest,
         accepted: &Accepted,

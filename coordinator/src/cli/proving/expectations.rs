@@ -12,7 +12,10 @@ use obelysk_sdk::{Model, Prompt, Rejection, Verifier};
 use std::path::Path;
 
 /// Returns a verifier with the expectations that the arguments state.
-pub fn build_verifier<'a>(model: &'a Model, args: &VerifyArgs) -> Result<Verifier<'a>, Failure> {
+pub(crate) fn build_verifier<'a>(
+    model: &'a Model,
+    args: &VerifyArgs,
+) -> Result<Verifier<'a>, Failure> {
     if args.chat.chat && args.prompt.is_none() {
         return Err(if model.is_decoder() {
             Failure::input(
@@ -83,7 +86,7 @@ pub fn build_verifier<'a>(model: &'a Model, args: &VerifyArgs) -> Result<Verifie
 }
 
 /// Reads the file of a key list.
-pub fn read_key_list(file: &Path) -> Result<obelysk_sdk::KeyList, Failure> {
+pub(crate) fn read_key_list(file: &Path) -> Result<obelysk_sdk::KeyList, Failure> {
     let bytes = crate::cli::common::home::read_bounded(file, 1 << 16)?;
     obelysk_sdk::KeyList::read(&bytes)
         .map_err(|error| Failure::input(format!("{}: {error}", file.display())))
@@ -97,7 +100,7 @@ fn read_sequences(file: &Path) -> Result<Vec<Vec<u32>>, Failure> {
 }
 
 /// Formats the `verify` flags that require this temperature and seed.
-pub fn sampling_flags(sampling: Sampling) -> String {
+pub(crate) fn sampling_flags(sampling: Sampling) -> String {
     format!(
         " --temperature {} --seed {}",
         f64::from(sampling.temperature) / f64::from(TEMPERATURE_PARTS),
@@ -119,7 +122,7 @@ fn sampling_policy(args: &VerifyArgs) -> Option<SamplingPolicy> {
 
 /// Converts a rejection into an error that also names the flags that would accept the proof, if
 /// there are any.
-pub fn explain_rejection(rejection: Rejection) -> anyhow::Error {
+pub(crate) fn explain_rejection(rejection: Rejection) -> anyhow::Error {
     match rejection {
         Rejection::Proof(verifier::Rejection::Proof(VerifyError::Drawn(sampling))) => {
             anyhow::anyhow!(

@@ -15,7 +15,7 @@ use obelysk_sdk::{CompletionEnd, Inference, Model};
 use std::path::Path;
 
 /// Runs `generate`.
-pub fn run(out: &Out, home: &Home, args: &GenerateArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &GenerateArgs) -> Result<(), Failure> {
     if args.log.is_some() && args.completions.has_options()? {
         return Err(Failure::input(
             "--log records only a temperature and a seed, so an audit would fail these answers: \

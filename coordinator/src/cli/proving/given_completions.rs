@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 /// The options of `prove` that make a proof state more than an exact answer.
 #[derive(Debug, Args)]
-pub struct ServedArgs {
+pub(crate) struct ServedArgs {
     /// Prove this completion instead of generating one: a file with one JSON array of the token ids
     /// that another engine served. The proof states how far each token is from the model's choice.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["text", "batch", "max_tokens", "ignore_eos"])]
@@ -29,12 +29,12 @@ pub struct ServedArgs {
 
 impl ServedArgs {
     /// Returns whether any of these options is given.
-    pub fn is_given(&self) -> bool {
+    pub(crate) fn is_given(&self) -> bool {
         self.completion_ids.is_some() || self.completion.is_some() || self.logprobs.is_some()
     }
 
     /// Returns the completion that is given on the command line, if any.
-    pub fn continuations(&self) -> Result<Vec<Continuation>, Failure> {
+    pub(crate) fn continuations(&self) -> Result<Vec<Continuation>, Failure> {
         let Some(path) = &self.completion_ids else {
             return Ok(self
                 .completion
@@ -56,7 +56,7 @@ impl ServedArgs {
 }
 
 /// Returns a line's prompt with its given completion.
-pub fn given_completion(line: &PromptLine) -> Result<GivenCompletion, Failure> {
+pub(crate) fn given_completion(line: &PromptLine) -> Result<GivenCompletion, Failure> {
     let completion = line.completion.clone().ok_or_else(|| {
         Failure::input(format!(
             "line {} has no \"completion_ids\", but other lines do: give them in every line or in \

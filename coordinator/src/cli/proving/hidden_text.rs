@@ -11,7 +11,7 @@ use std::path::Path;
 
 /// The part of each sequence to hide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum TextPart {
+pub(crate) enum TextPart {
     /// The prompt, including any chat template.
     Prompt,
     /// The completion that the model generated.
@@ -19,21 +19,21 @@ pub enum TextPart {
 }
 
 /// Converts the selected parts into a [`HiddenParts`]. Returns `None` if `parts` is empty.
-pub fn hidden_parts(parts: &[TextPart]) -> Option<HiddenParts> {
+pub(crate) fn hidden_parts(parts: &[TextPart]) -> Option<HiddenParts> {
     let prompt = parts.contains(&TextPart::Prompt);
     let completion = parts.contains(&TextPart::Completion);
     (prompt || completion).then_some(HiddenParts { prompt, completion })
 }
 
 /// Returns the token ids for JSON output, with -1 for each hidden token.
-pub fn json_ids(ids: &[u32]) -> Vec<i64> {
+pub(crate) fn json_ids(ids: &[u32]) -> Vec<i64> {
     ids.iter()
         .map(|&id| if id == HIDDEN_ID { -1 } else { id.into() })
         .collect()
 }
 
 /// Formats the token count and the ids for display. A run of hidden tokens is shown as "N hidden".
-pub fn display_ids(ids: &[u32]) -> String {
+pub(crate) fn display_ids(ids: &[u32]) -> String {
     let runs = ids.chunk_by(|&a, &b| a == HIDDEN_ID && b == HIDDEN_ID);
     let items: Vec<String> = runs
         .map(|run| {
@@ -48,7 +48,7 @@ pub fn display_ids(ids: &[u32]) -> String {
 }
 
 /// Reads an opening file. Error messages never quote its contents.
-pub fn read_opening(path: &Path) -> Result<TextOpening, Failure> {
+pub(crate) fn read_opening(path: &Path) -> Result<TextOpening, Failure> {
     parse(&batch::read_text(path)?).ok_or_else(|| {
         Failure::input(format!(
             "{} is not an opening file ({FORMAT}): pass the file that `prove --hide` wrote next \

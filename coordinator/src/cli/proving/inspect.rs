@@ -31,10 +31,10 @@ use serde_json::json;
 /// The first bytes of a checkpoint's file.
 const CHECKPOINT_MAGIC: &[u8] = b"OBKK";
 /// The name of the format that new models have.
-pub const LAYER_GROUPS: &str = "layer groups";
+pub(crate) const LAYER_GROUPS: &str = "layer groups";
 
 /// Names the hash suite with this id, as `--suite` does.
-pub fn suite_name(id: u8) -> String {
+pub(crate) fn suite_name(id: u8) -> String {
     match id {
         Blake2s::ID => "blake2s".to_owned(),
         Poseidon252::ID => "poseidon252".to_owned(),
@@ -44,7 +44,7 @@ pub fn suite_name(id: u8) -> String {
 
 /// The sizes of one segment's claims and opening in bytes, and the segment's number of columns.
 #[derive(Debug, Serialize)]
-pub struct SegmentSizes {
+pub(crate) struct SegmentSizes {
     name: String,
     claims: usize,
     opening: usize,
@@ -56,7 +56,7 @@ pub struct SegmentSizes {
 
 /// The sizes of one layer group. A proof without groups counts as one group.
 #[derive(Debug)]
-pub struct GroupSizes {
+pub(crate) struct GroupSizes {
     pub spans: Vec<SegmentSizes>,
     /// The bytes of the aggregated opening, if the proof's mode has one.
     pub opening: Option<usize>,
@@ -77,7 +77,7 @@ type GroupReader =
     fn(&Registered, &LazyStatement, &Group, &mut Reader<'_>) -> Result<GroupSizes, Failure>;
 
 /// The parts of a proof, as its header describes them.
-pub struct Parts {
+pub(crate) struct Parts {
     /// The name of the proof's format, which is also its model's.
     pub format: String,
     /// The number of layer groups, if the proof has any.
@@ -170,7 +170,7 @@ fn list_sizes(all_lists: &[SequenceLists]) -> Vec<ListSizes> {
 }
 
 /// Runs `inspect`.
-pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
     let bytes = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
     if is_continued(&bytes) {
         return inspect_chain::print_chain(out, home, args, &bytes);
@@ -296,7 +296,7 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
 }
 
 /// Returns the model with this id, if it is registered here. Fails if `--model` names another.
-pub fn open_model(
+pub(crate) fn open_model(
     home: &Home,
     args: &InspectArgs,
     id: &Digest,
@@ -318,7 +318,7 @@ pub fn open_model(
 }
 
 /// Prints the file's name and size.
-pub fn print_heading(out: &Out, args: &InspectArgs, bytes: &[u8]) {
+pub(crate) fn print_heading(out: &Out, args: &InspectArgs, bytes: &[u8]) {
     out.heading(&format!(
         "{} ({}), not verified",
         args.proof.display(),
@@ -369,7 +369,7 @@ fn read_groups(
 }
 
 /// Reads the spans and the opening of one group.
-pub fn read_group(
+pub(crate) fn read_group(
     model: &Registered,
     statement: &LazyStatement,
     group: &Group,
@@ -383,7 +383,7 @@ pub fn read_group(
 }
 
 /// Reads each span of a group with `read_span`, and returns their sizes.
-pub fn read_spans(
+pub(crate) fn read_spans(
     model: &Registered,
     statement: &LazyStatement,
     group: &Group,
@@ -413,7 +413,7 @@ pub fn read_spans(
 }
 
 /// Reads the aggregated opening of these spans, and returns its size.
-pub fn read_opening(
+pub(crate) fn read_opening(
     model: &Registered,
     spans: &[SegmentSizes],
     reader: &mut Reader<'_>,

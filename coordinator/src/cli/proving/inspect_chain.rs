@@ -15,7 +15,7 @@ use obelysk_runtime::proving::links::{self, ClaimedLink};
 use serde_json::{Value, json};
 
 /// Describes the links of a continued proof.
-pub fn print_chain(
+pub(crate) fn print_chain(
     out: &Out,
     home: &Home,
     args: &InspectArgs,
@@ -100,7 +100,7 @@ fn link_json(link: &ClaimedLink) -> Value {
 }
 
 /// Describes a stored checkpoint, so that its id can be compared with a trusted one.
-pub fn print_checkpoint(
+pub(crate) fn print_checkpoint(
     out: &Out,
     home: &Home,
     args: &InspectArgs,

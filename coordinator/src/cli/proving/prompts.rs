@@ -19,7 +19,7 @@ use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use obelysk_runtime::inference::generate;
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_runtime::models::model_folder::ModelFolder;
-pub use obelysk_runtime::text::prompts::{Chat, PromptEncoder};
+pub(crate) use obelysk_runtime::text::prompts::{Chat, PromptEncoder};
 use obelysk_runtime::text::prompts::{Prompt, validate_prompt};
 use obelysk_sdk::{Constraint, Decoding, GivenCompletion, Inference, Request};
 use serde_json::{Value, json};
@@ -29,7 +29,7 @@ use std::path::Path;
 
 impl ChatArgs {
     /// Returns the chat options, or `None` without `--chat`.
-    pub fn to_chat(&self) -> Option<Chat<'_>> {
+    pub(crate) fn to_chat(&self) -> Option<Chat<'_>> {
         self.chat.then_some(Chat {
             system: self.system.as_deref(),
         })
@@ -37,7 +37,7 @@ impl ChatArgs {
 }
 
 /// A valid prompt, with the request that it came from.
-pub struct PromptLine {
+pub(crate) struct PromptLine {
     /// The token ids and the token limit.
     pub prompt: Prompt,
     /// The completion, if it is given instead of generated. The token limit is then its length.
@@ -50,7 +50,7 @@ pub struct PromptLine {
 
 /// The result of reading all prompts of a command.
 #[derive(Default)]
-pub struct Prompts {
+pub(crate) struct Prompts {
     /// The valid prompts.
     pub prompts: Vec<PromptLine>,
     /// Lines of the batch file that cannot be used.
@@ -63,7 +63,7 @@ pub struct Prompts {
 
 impl Prompts {
     /// Returns the request that completes these prompts with the options of `source`.
-    pub fn request(&self, source: &PromptSource<'_>) -> Request {
+    pub(crate) fn request(&self, source: &PromptSource<'_>) -> Request {
         let prompts = self.prompts.iter().map(|PromptLine { prompt, .. }| {
             (
                 obelysk_sdk::Prompt::Ids(prompt.ids.clone()),
@@ -79,13 +79,13 @@ impl Prompts {
     }
 
     /// Returns the line number of each prompt.
-    pub fn line_numbers(&self) -> Vec<usize> {
+    pub(crate) fn line_numbers(&self) -> Vec<usize> {
         self.prompts.iter().map(|prompt| prompt.line).collect()
     }
 
     /// Writes the token ids of the completions, one list per line in batch order. A skipped request
     /// gets an empty list.
-    pub fn write_ids(&self, inference: &Inference, path: &Path) -> Result<(), Failure> {
+    pub(crate) fn write_ids(&self, inference: &Inference, path: &Path) -> Result<(), Failure> {
         let completions =
             split_sequences(inference.ids(), inference.sequences()).map(|(_, ids)| ids);
         let skipped = self.skipped.iter().map(|skipped| (skipped.line, &[][..]));
@@ -100,7 +100,7 @@ impl Prompts {
 }
 
 /// The prompt input and generation options given on the command line.
-pub struct PromptSource<'a> {
+pub(crate) struct PromptSource<'a> {
     /// A text prompt.
     pub prompt: Option<&'a str>,
     /// A prompt given as token ids.
@@ -152,7 +152,7 @@ impl PromptSource<'_> {
 
 /// A batch file of requests and the options for reading it.
 #[derive(Clone, Copy)]
-pub struct BatchFile<'a> {
+pub(crate) struct BatchFile<'a> {
     /// The file's path.
     pub path: &'a Path,
     /// What happens to an unusable line.
@@ -166,7 +166,7 @@ pub struct BatchFile<'a> {
 ///
 /// # Errors
 /// Fails if a seed is needed and the system's random number generator is unavailable.
-pub fn sampling_from_args(args: &SamplingArgs) -> Result<Option<Sampling>, Failure> {
+fn sampling_from_args(args: &SamplingArgs) -> Result<Option<Sampling>, Failure> {
     let Some(temperature) = args.temperature.filter(|&temperature| temperature > 0) else {
         return Ok(None);
     };
@@ -179,7 +179,7 @@ pub fn sampling_from_args(args: &SamplingArgs) -> Result<Option<Sampling>, Failu
 
 impl CompletionArgs {
     /// Returns whether an option, a bias or a constraint decides the tokens.
-    pub fn has_options(&self) -> Result<bool, Failure> {
+    pub(crate) fn has_options(&self) -> Result<bool, Failure> {
         Ok(!self.decoding.parse()?.is_plain() || self.constraint.is_given())
     }
 
@@ -255,7 +255,7 @@ impl<'a> TryFrom<&'a GenerateArgs> for PromptSource<'a> {
 /// Selects whether the row limit of one proof (a row is one token) applies to the whole batch or to
 /// each prompt.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum ProofScope {
+pub(crate) enum ProofScope {
     /// All sequences must fit into one proof together.
     OneProof,
     /// Each sequence must fit into a proof of its own, so that an audit can prove any of them.
@@ -265,7 +265,7 @@ pub enum ProofScope {
 }
 
 /// Reads the prompts, and reports the lines of a batch that are skipped.
-pub fn usable_prompts(
+pub(crate) fn usable_prompts(
     out: &Out,
     model: &ModelFolder,
     source: &PromptSource<'_>,
@@ -306,7 +306,7 @@ pub fn usable_prompts(
 
 /// Reads and validates all prompts, and collects the unusable lines of a batch. The tokenizer is
 /// loaded only when a text prompt needs it.
-pub fn read_prompts(
+fn read_prompts(
     out: &Out,
     model: &ModelFolder,
     descriptor: &Descriptor,
@@ -457,7 +457,7 @@ fn encode_batch<'r>(
 
 /// Tokenises and validates one request of a batch. Returns its prompt once for each given
 /// completion, or once if it has none.
-pub fn encode_request<'r>(
+pub(crate) fn encode_request<'r>(
     descriptor: &Descriptor,
     encoder: &dyn Fn() -> Result<&'r PromptEncoder<'r>, Failure>,
     request: batch::Request,
@@ -486,7 +486,7 @@ pub fn encode_request<'r>(
 }
 
 /// Prints a note for each unknown key of a batch.
-pub fn note_ignored(out: &Out, ignored: &[IgnoredKey]) {
+pub(crate) fn note_ignored(out: &Out, ignored: &[IgnoredKey]) {
     for IgnoredKey { key, lines } in ignored {
         out.note(&format!(
             "unknown key or column {key:?}: ignored in {lines} of the batch's requests"

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use std::path::Path;
 
 /// The inputs to the report of `prove` that are known before the job runs.
-pub struct ProofReport<'a> {
+pub(crate) struct ProofReport<'a> {
     pub args: &'a ProveArgs,
     pub model: &'a Model,
     /// The prompts, and the lines of a batch that were skipped.
@@ -31,7 +31,7 @@ pub struct ProofReport<'a> {
 
 impl ProofReport<'_> {
     /// Prints the proof, which was saved at `path`, or else its compressed form was.
-    pub fn print_proof(
+    pub(crate) fn print_proof(
         &self,
         out: &Out,
         home: &Home,
@@ -101,7 +101,7 @@ impl ProofReport<'_> {
     }
 
     /// Prints a job that continues without this process, and the commands that follow it.
-    pub fn print_detached(&self, out: &Out, home: &Home, job: &DetachedJob) {
+    pub(crate) fn print_detached(&self, out: &Out, home: &Home, job: &DetachedJob) {
         let id = job.status.id;
         let state = job.status.state.name();
         out.json(&self.with_statement(json!({ "job": id, "joined": job.joined, "state": state })));
@@ -154,7 +154,7 @@ impl ProofReport<'_> {
 }
 
 /// Prints the commands that follow a detached job. Only a job with a model and a file has a proof to fetch.
-pub fn print_job_commands(
+pub(crate) fn print_job_commands(
     out: &Out,
     job: JobId,
     address: &str,
@@ -187,7 +187,7 @@ pub fn print_job_commands(
 
 /// Returns the `verify` command that accepts a proof of these sequences, apart from the flags of a
 /// constraint. `before` has the quoted arguments that precede the proof.
-pub fn verify_command(
+pub(crate) fn verify_command(
     before: &str,
     proof: &Path,
     model: &str,
@@ -204,7 +204,7 @@ pub fn verify_command(
 
 /// Returns the `--model` with which `verify` finds the model that the user called `name`. A model
 /// that came from a coordinator has no name on this machine.
-pub fn name_for_verify(home: &Home, model: &Model, name: &str) -> String {
+pub(crate) fn name_for_verify(home: &Home, model: &Model, name: &str) -> String {
     if model.path().starts_with(home.cache()) {
         model.path().display().to_string()
     } else {
@@ -213,7 +213,7 @@ pub fn name_for_verify(home: &Home, model: &Model, name: &str) -> String {
 }
 
 /// Prints a proof's size and time.
-pub fn print_cost(out: &Out, proof: &Proof) {
+pub(crate) fn print_cost(out: &Out, proof: &Proof) {
     out.field("proof size", format_size(proof.bytes().len() as u64));
     out.field(
         "time",
@@ -226,7 +226,7 @@ pub fn print_cost(out: &Out, proof: &Proof) {
 }
 
 /// Prints a proof's size and cost. Memory and phases need `--verbose`.
-pub fn print_details(out: &Out, proof: &Proof) {
+pub(crate) fn print_details(out: &Out, proof: &Proof) {
     print_cost(out, proof);
     if proof.nodes() > 0 {
         out.field("nodes", proof.nodes());

@@ -16,17 +16,17 @@ use obelysk_gates::compressed::Statement;
 use obelysk_sdk::error::RequestError;
 use obelysk_sdk::{Inference, Job, Model, ProveOptions, Prover};
 
-pub use crate::cli::ungrouped::mode;
+pub(crate) use crate::cli::ungrouped::mode;
 
 /// The refusal of `--device` together with a cluster.
-pub const DEVICE_ON_CLUSTER: &str = "--device is for a proof in this process, not on a cluster: \
+pub(crate) const DEVICE_ON_CLUSTER: &str = "--device is for a proof in this process, not on a cluster: \
                                      remove it, and give it to `node join`";
 
 /// The name under which jobs are submitted to a cluster.
-pub const CLIENT_NAME: &str = "obelysk prove";
+pub(crate) const CLIENT_NAME: &str = "obelysk prove";
 
 /// Runs `prove`.
-pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     check_detach(args)?;
     // Saving would refuse too, but by then a proof of the hidden weights is used up.
     if let Some(path) = args.out.as_ref().filter(|_| !args.hide.is_empty()) {
@@ -124,7 +124,7 @@ fn join_thread_pool() {
 }
 
 /// Returns the default options, in the mode with this number if the user gave one.
-pub fn options(mode_number: Option<u8>) -> Result<ProveOptions, Failure> {
+pub(crate) fn options(mode_number: Option<u8>) -> Result<ProveOptions, Failure> {
     Ok(mode(mode_number)?
         .into_iter()
         .fold(ProveOptions::default(), ProveOptions::mode))

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::ops::Range;
 
 /// The likeliest of several scored continuations of one prompt.
-pub struct Likeliest {
+pub(crate) struct Likeliest {
     candidates: Range<usize>,
     /// The index of the winner.
     pub sequence: usize,
@@ -22,7 +22,7 @@ pub struct Likeliest {
 
 impl Likeliest {
     /// Compares the `candidates` among `scores`, if there are several with log-probabilities.
-    pub fn among(scores: &[CompletionScore], candidates: Range<usize>) -> Option<Self> {
+    pub(crate) fn among(scores: &[CompletionScore], candidates: Range<usize>) -> Option<Self> {
         let logprob = |index: usize| Some((scores.get(index)?.logprob()?, index));
         let mut ranked: Vec<_> = candidates.clone().map(logprob).collect::<Option<_>>()?;
         ranked.sort_by(|a, b| b.0.total_cmp(&a.0));
@@ -44,11 +44,11 @@ impl Likeliest {
 
 /// The winners among the continuations of each prompt.
 #[derive(Default)]
-pub struct Ranking(Vec<Likeliest>);
+pub(crate) struct Ranking(Vec<Likeliest>);
 
 impl Ranking {
     /// Compares each run of consecutive scored sequences that share their prompt.
-    pub fn new(scored: &ScoredSequences<'_>) -> Self {
+    pub(crate) fn new(scored: &ScoredSequences<'_>) -> Self {
         let prompts = split_sequences(scored.ids, scored.sequences).map(|(prompt, _)| prompt);
         let prompts: Vec<(usize, &[u32])> = prompts.enumerate().collect();
         let compare = |run: &[(usize, &[u32])]| {
@@ -65,7 +65,7 @@ impl Ranking {
 
     /// Treats the candidates as the prover's choice: drops the unfair comparisons, and returns
     /// warnings.
-    pub fn distrust(&mut self, statement: &Accepted, decoder: &TextDecoder) -> Vec<String> {
+    pub(crate) fn distrust(&mut self, statement: &Accepted, decoder: &TextDecoder) -> Vec<String> {
         if self.0.is_empty() {
             return Vec::new();
         }
@@ -104,7 +104,7 @@ impl Ranking {
     }
 
     /// Returns the value of the JSON key `likeliest`.
-    pub fn json(&self) -> Value {
+    pub(crate) fn json(&self) -> Value {
         let entry = |likeliest: &Likeliest| {
             json!({
                 "candidates": likeliest.candidates.clone().collect::<Vec<_>>(), "sequence": likeliest.sequence,
@@ -115,7 +115,7 @@ impl Ranking {
     }
 
     /// Prints a line for each winner.
-    pub fn print(&self, out: &Out) {
+    pub(crate) fn print(&self, out: &Out) {
         for Likeliest {
             candidates,
             sequence,
@@ -141,7 +141,7 @@ impl Ranking {
 }
 
 /// Checks that the sequences are exactly these continuations of one prompt, in their usual tokens.
-pub fn check_candidates(
+pub(crate) fn check_candidates(
     statement: &Accepted,
     decoder: &TextDecoder,
     candidates: &[String],

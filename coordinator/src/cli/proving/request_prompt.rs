@@ -14,7 +14,7 @@ use obelysk_sdk::{WarningCode, Warnings};
 use std::path::Path;
 
 /// One way in which a server may have read a request.
-pub struct RequestPrompt {
+pub(crate) struct RequestPrompt {
     /// The prompt's token ids.
     pub ids: Vec<u32>,
     /// Warnings about this reading, the template, and fields that were left out.
@@ -23,7 +23,7 @@ pub struct RequestPrompt {
 
 /// Returns the request's prompt in each dialect that gives another one, newest first. The model's own
 /// tokenizer and template build it.
-pub fn read(model: &ModelFolder, file: &Path) -> Result<Vec<RequestPrompt>, Failure> {
+pub(crate) fn read(model: &ModelFolder, file: &Path) -> Result<Vec<RequestPrompt>, Failure> {
     let files = ModelFiles::of(model);
     let tokenizer = files.tokenizer().map_err(Failure::input)?;
     let encoder = PromptEncoder::new(&files, tokenizer.clone());
@@ -63,14 +63,14 @@ pub fn read(model: &ModelFolder, file: &Path) -> Result<Vec<RequestPrompt>, Fail
 }
 
 /// Returns the request's parameters.
-pub fn parameters(file: &Path) -> Result<Request, Failure> {
+pub(crate) fn parameters(file: &Path) -> Result<Request, Failure> {
     read_parameters(read_text(file)?.as_bytes())
         .map_err(|error| Failure::input(format!("{}: {error}", file.display())))
 }
 
 /// Returns the ways in which the selected answer of a valid proof may not be the requested one. It
 /// `is_cut_off` unless it ends with an end token.
-pub fn compare(
+pub(crate) fn compare(
     request: &Request,
     args: &VerifyArgs,
     verdict: &Verdict,

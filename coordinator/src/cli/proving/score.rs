@@ -28,7 +28,7 @@ const DEFAULT_PROOF_TOKENS: u32 = 1024;
 /// Arguments of `score`.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("input").required(true).args(["text", "text_file", "prompt", "batch"])))]
-pub struct ScoreArgs {
+pub(crate) struct ScoreArgs {
     /// A registered model's name or folder, or a preset or hf:OWNER/NAME, which is registered on
     /// first use.
     #[arg(long)]
@@ -76,7 +76,7 @@ pub struct ScoreArgs {
 }
 
 /// Runs `score`.
-pub fn run(out: &Out, home: &Home, args: &ScoreArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &ScoreArgs) -> Result<(), Failure> {
     let sdk = home.sdk(out);
     let address = args.cluster.coordinator.as_deref();
     let cluster = address

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 /// Sequences with the scores of their completions.
 #[derive(Clone, Copy)]
-pub struct ScoredSequences<'a> {
+pub(crate) struct ScoredSequences<'a> {
     /// The prompts and completions, concatenated.
     pub ids: &'a [u32],
     /// Their lengths and sampling parameters.
@@ -50,12 +50,12 @@ impl ScoredSequences<'_> {
     }
 
     /// Returns the value of the JSON key `decoding`.
-    pub fn decoding_json(&self) -> Value {
+    pub(crate) fn decoding_json(&self) -> Value {
         self.decodings().map(|report| report.to_json()).collect()
     }
 
     /// Returns the warnings about the model, for sequences that another machine computed.
-    pub fn model_warnings(&self, home: &Home, model: &ModelFolder) -> Vec<String> {
+    pub(crate) fn model_warnings(&self, home: &Home, model: &ModelFolder) -> Vec<String> {
         let mut warnings = verify::model_warnings(home, model);
         let is_adjusted = |score: &CompletionScore| score.decoding().is_adjusted();
         if !self.is_plain()
@@ -68,7 +68,7 @@ impl ScoredSequences<'_> {
     }
 
     /// Returns the value of the JSON key `scores`, which is null for plain exact answers.
-    pub fn scores_json(&self) -> Value {
+    pub(crate) fn scores_json(&self) -> Value {
         if self.is_plain() {
             Value::Null
         } else {
@@ -77,18 +77,18 @@ impl ScoredSequences<'_> {
     }
 
     /// Returns the value of the JSON key `likeliest`.
-    pub fn likeliest_json(&self) -> Value {
+    pub(crate) fn likeliest_json(&self) -> Value {
         Ranking::new(self).json()
     }
 
     /// Prints each sequence with its scores, and the likeliest of those with one prompt.
-    pub fn print(&self, out: &Out, decoder: &TextDecoder) {
+    pub(crate) fn print(&self, out: &Out, decoder: &TextDecoder) {
         self.print_unranked(out, decoder, &[], None);
         Ranking::new(self).print(out);
     }
 
     /// Prints each sequence with its scores. `tolerance` is the one that the verifier applied.
-    pub fn print_unranked(
+    pub(crate) fn print_unranked(
         &self,
         out: &Out,
         decoder: &TextDecoder,
@@ -134,7 +134,7 @@ impl ScoredSequences<'_> {
 
     /// Returns the flags with which `verify` accepts these completions, besides temperature and
     /// seed.
-    pub fn verify_flags(&self) -> String {
+    pub(crate) fn verify_flags(&self) -> String {
         let first = self.scores.first().map(CompletionScore::decoding);
         let least: Option<Vec<Tolerance>> = self
             .scores

@@ -6,7 +6,7 @@ use obelysk_sdk::{WarningCode, WarningPolicy, Warnings};
 
 /// Arguments that decide with which warnings a verdict passes.
 #[derive(Clone, Debug, Default, Args)]
-pub struct StrictArgs {
+pub(crate) struct StrictArgs {
     /// Fail, with exit code 1, on any warning that `--allow` does not name. This is the default.
     #[arg(long)]
     strict: bool,
@@ -18,13 +18,13 @@ pub struct StrictArgs {
 
 impl StrictArgs {
     /// Returns the policy that the arguments select.
-    pub fn policy(&self) -> WarningPolicy {
+    pub(crate) fn policy(&self) -> WarningPolicy {
         WarningPolicy::strict(&self.allow)
     }
 }
 
 /// Applies a policy. The reason for a rejection names the option that would accept the warnings.
-pub fn check(policy: WarningPolicy, warnings: &Warnings) -> anyhow::Result<()> {
+pub(crate) fn check(policy: WarningPolicy, warnings: &Warnings) -> anyhow::Result<()> {
     policy.check(warnings).map_err(|refused| {
         let (reasons, codes) = (refused.reasons(), refused.allowance());
         anyhow!("{reasons}. To accept that risk, pass --allow {codes}")

@@ -6,7 +6,7 @@ use obelysk_endpoint::SamplingJson;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_runtime::text::detokenizer::DecodedText;
 use obelysk_runtime::text::hidden_text::is_hidden;
-pub use obelysk_runtime::text::texts::{CompletionEnd, TextDecoder, split_sequences};
+pub(crate) use obelysk_runtime::text::texts::{CompletionEnd, TextDecoder, split_sequences};
 use obelysk_sdk::Classification;
 
 /// Number of labels whose scores are printed. The JSON output has all.
@@ -14,7 +14,7 @@ const SHOWN_LABELS: usize = 8;
 
 /// Prints the sequences, or an encoder's input, as text. The sequences at the indices in
 /// `uncompared_seeds` are marked as sampled with a seed that was not checked.
-pub fn print(
+pub(crate) fn print(
     out: &Out,
     decoder: &TextDecoder,
     ids: &[u32],
@@ -86,7 +86,7 @@ pub fn print(
 }
 
 /// Prints a classifier's label and scores, or a reranker's score.
-pub fn print_classification(out: &Out, result: &Classification) {
+pub(crate) fn print_classification(out: &Out, result: &Classification) {
     if let [score] = result.scores[..] {
         out.field("score", format_args!("{score:.5}"));
     } else {
@@ -96,7 +96,7 @@ pub fn print_classification(out: &Out, result: &Classification) {
 }
 
 /// Formats the best labels with their scores.
-pub fn format_scores(result: &Classification) -> String {
+pub(crate) fn format_scores(result: &Classification) -> String {
     let mut scores: Vec<_> = result.labels.iter().zip(&result.scores).collect();
     scores.sort_by(|a, b| b.1.total_cmp(a.1));
     let best = scores.iter().take(SHOWN_LABELS);
@@ -140,7 +140,7 @@ fn print_text(out: &Out, label: &str, ids: &[u32], text: Option<&DecodedText>) {
 }
 
 /// Returns the sampling parameters of each sequence, or `None` for greedy decoding.
-pub fn sampling_params(sequences: &[Sequence]) -> Vec<Option<SamplingJson>> {
+pub(crate) fn sampling_params(sequences: &[Sequence]) -> Vec<Option<SamplingJson>> {
     sequences
         .iter()
         .map(|sequence| sequence.sampling.map(SamplingJson))
@@ -148,7 +148,7 @@ pub fn sampling_params(sequences: &[Sequence]) -> Vec<Option<SamplingJson>> {
 }
 
 /// Returns the prompt length and completion length of each sequence.
-pub fn sequence_lengths(sequences: &[Sequence]) -> Vec<[u32; 2]> {
+pub(crate) fn sequence_lengths(sequences: &[Sequence]) -> Vec<[u32; 2]> {
     sequences
         .iter()
         .map(|sequence| [sequence.prompt, sequence.completion])

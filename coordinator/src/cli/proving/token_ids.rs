@@ -10,7 +10,7 @@ use std::path::Path;
 ///
 /// # Errors
 /// The file cannot be read, or a line is not a list of token ids.
-pub fn read(path: &Path) -> Result<Vec<Vec<u32>>, Failure> {
+pub(crate) fn read(path: &Path) -> Result<Vec<Vec<u32>>, Failure> {
     let text = batch::read_text(path)?;
     // Tools that indent JSON spread a single list over many lines.
     if let Ok(ids) = serde_json::from_str(&text) {
@@ -37,7 +37,10 @@ pub fn read(path: &Path) -> Result<Vec<Vec<u32>>, Failure> {
 ///
 /// # Errors
 /// The file cannot be written.
-pub fn write<'a>(path: &Path, lists: impl IntoIterator<Item = &'a [u32]>) -> Result<(), Failure> {
+pub(crate) fn write<'a>(
+    path: &Path,
+    lists: impl IntoIterator<Item = &'a [u32]>,
+) -> Result<(), Failure> {
     let lines: Vec<String> = lists.into_iter().map(|ids| format!("{ids:?}\n")).collect();
     write_private(path, lines.concat().as_bytes())
 }

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 /// Arguments of `tokenize`.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("input").required(true).args(["prompt", "batch", "evidence", "ids"])))]
-pub struct TokenizeArgs {
+pub(crate) struct TokenizeArgs {
     /// A registered model's name or folder, a folder with the tokenizer files of a published
     /// checkpoint, a GGUF or ONNX file, or a preset or hf:OWNER/NAME, which is registered on first
     /// use.
@@ -51,7 +51,7 @@ pub struct TokenizeArgs {
 }
 
 /// Runs `tokenize`.
-pub fn run(out: &Out, home: &Home, args: &TokenizeArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &TokenizeArgs) -> Result<(), Failure> {
     let path = Path::new(&args.model);
     let is_registered = home.names().contains(&args.model) || path.join(REGISTERED_FILE).is_file();
     let model_file = if is_registered {
@@ -129,7 +129,7 @@ pub fn run(out: &Out, home: &Home, args: &TokenizeArgs) -> Result<(), Failure> {
 
 /// Returns whether an id stands for plain text. A special token or a tag such as `<think>` could end a message or begin
 /// one, and an id without a token is invisible in the decoded text.
-pub fn is_ordinary(tokenizer: &TextTokenizer, id: u32) -> bool {
+pub(crate) fn is_ordinary(tokenizer: &TextTokenizer, id: u32) -> bool {
     tokenizer.spelling(id).is_some_and(|spelling| {
         let mut added = tokenizer.added_tokens(&spelling).into_iter();
         !added.any(|token| token.is_special || token.name.starts_with(['<', '[']))

@@ -22,17 +22,17 @@ use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::verdict::{registration_warning, scale_warning};
 use obelysk_protocol::verifier::{Tolerance, Verdict, VerifyOptions, Warning};
 use obelysk_runtime::models::model_folder::ModelFolder;
-pub use obelysk_runtime::models::model_folder::model_of_proof;
-pub use obelysk_runtime::text::encoder_output::embedding;
+pub(crate) use obelysk_runtime::models::model_folder::model_of_proof;
+pub(crate) use obelysk_runtime::text::encoder_output::embedding;
 use obelysk_sdk::{CompletionEnd, Model, Prompt, Verifier, WarningCode, Warnings};
 use std::time::Instant;
 
 /// Size limit for a proof file, far above any proof that this version can produce. A larger file is
 /// not read into memory.
-pub const MAX_PROOF_BYTES: u64 = 1 << 30;
+pub(crate) const MAX_PROOF_BYTES: u64 = 1 << 30;
 
 /// Runs `verify`.
-pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
     if args.proof().is_dir() {
         return Err(Failure::input(format!(
             "cannot read {}: it is a folder; if `score` wrote it, give its questions with --batch",
@@ -222,7 +222,7 @@ fn verify_and_print(
 }
 
 /// Opens the model against which the proof is verified.
-pub fn open_model(
+pub(crate) fn open_model(
     out: &Out,
     home: &Home,
     args: &VerifyArgs,
@@ -294,25 +294,25 @@ fn sequences_of(verdict: &Verdict) -> ScoredSequences<'_> {
 
 /// Returns the default verifier options. They record whether a registration or `model check` with
 /// this home folder has confirmed that the model's weights allow at most one output per input.
-pub fn options(home: &Home, model: &ModelFolder) -> VerifyOptions {
+pub(crate) fn options(home: &Home, model: &ModelFolder) -> VerifyOptions {
     VerifyOptions::default()
         .weights_checked(home.are_weights_checked(model))
         .source_checked(home.is_source_checked(model))
 }
 
 /// Returns a verdict's warnings, for the JSON key `warnings`.
-pub fn warnings(verdict: &Verdict) -> Vec<String> {
+pub(crate) fn warnings(verdict: &Verdict) -> Vec<String> {
     verdict.warnings().iter().map(ToString::to_string).collect()
 }
 
 /// Returns their codes, for the JSON key `warning_codes`.
-pub fn warning_codes(verdict: &Verdict) -> Vec<WarningCode> {
+pub(crate) fn warning_codes(verdict: &Verdict) -> Vec<WarningCode> {
     verdict.warnings().iter().map(WarningCode::from).collect()
 }
 
 /// Returns the warnings that apply to every proof of a model, for commands that rely on a proof
 /// without printing its verdict.
-pub fn model_warnings(home: &Home, model: &ModelFolder) -> Vec<String> {
+pub(crate) fn model_warnings(home: &Home, model: &ModelFolder) -> Vec<String> {
     registration_warning(&model.registered, home.are_weights_checked(model))
         .iter()
         .map(ToString::to_string)
@@ -320,19 +320,19 @@ pub fn model_warnings(home: &Home, model: &ModelFolder) -> Vec<String> {
 }
 
 /// Returns the warning for a conclusion in nats, unless [`model_warnings`] already implies it.
-pub fn unchecked_scale(home: &Home, model: &ModelFolder) -> Option<String> {
+pub(crate) fn unchecked_scale(home: &Home, model: &ModelFolder) -> Option<String> {
     scale_warning(&model.registered, home.is_source_checked(model))
         .filter(|_| model_warnings(home, model).is_empty())
         .map(|warning| warning.to_string())
 }
 
 /// Prints warnings on stdout, so that they stay with the result that they qualify.
-pub fn print_warnings(out: &Out, warnings: &[String]) {
+pub(crate) fn print_warnings(out: &Out, warnings: &[String]) {
     warnings.iter().for_each(|warning| out.warning(warning));
 }
 
 /// Prints the statement of an accepted proof, and the verdict's warnings.
-pub fn print(
+pub(crate) fn print(
     out: &Out,
     model: &ModelFolder,
     decoder: &TextDecoder,

@@ -51,7 +51,7 @@ const REPLACED_OPTIONS: [&str; 22] = [
 
 /// Arguments of `verify` that concern an API response.
 #[derive(Debug, Args)]
-pub struct ResponseArgs {
+pub(crate) struct ResponseArgs {
     /// Require this response to the request of `--prompt-from`, with its content, reasoning, tool
     /// calls, log-probabilities and token counts. The file has the body that `serve` sent, or a
     /// JSON list of a stream's chunks. Sampling and limits come from the request.
@@ -78,7 +78,7 @@ pub struct ResponseArgs {
 }
 
 /// Verifies the response of `--response`. `caveats` are warnings about the choice of `given_model`.
-pub fn run(
+pub(crate) fn run(
     out: &Out,
     home: &Home,
     args: &VerifyArgs,

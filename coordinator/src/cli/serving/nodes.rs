@@ -16,7 +16,7 @@ use obelysk_runtime::cluster::submit::JobClient;
 use obelysk_runtime::host::Host;
 use obelysk_runtime::inference::products;
 use obelysk_runtime::models::model_folder::ModelFolder;
-use obelysk_runtime::proving::group_job::GroupJobSpec;
+use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::proving::nodes::Nodes;
 use obelysk_sdk::{CompressOptions, Error};
 use std::path::Path;
@@ -121,7 +121,7 @@ impl Nodes for CpuNodes {
         &self,
         host: &dyn Host,
         model: &ModelFolder,
-        job: &GroupJobSpec,
+        job: &JobSpec,
         priority: u8,
     ) -> Result<JobResult, Error> {
         let result = self.with_cluster(model, |cluster| cluster.run(host, model, job, priority));

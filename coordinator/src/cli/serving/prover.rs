@@ -22,7 +22,7 @@ use obelysk_runtime::inference::generate::Tokens;
 use obelysk_runtime::inference::score::MeasuredBatch;
 use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::proving::chain::{Answer, require_continuable};
-use obelysk_runtime::proving::job_bytes::JobSpec;
+use obelysk_runtime::proving::job::Job;
 use obelysk_runtime::ungrouped::modes::JobMode;
 use obelysk_sdk::error::{ClusterError, RequestError};
 use obelysk_sdk::{Error, Inference, Proof, ProveOptions};
@@ -54,9 +54,9 @@ struct Settings {
 #[derive(Default)]
 struct PermittedJobs {
     /// The job that the nodes have not responded to.
-    unresolved: Option<JobSpec>,
+    unresolved: Option<Job>,
     /// The latest ones that got their proofs, the oldest first.
-    proved: VecDeque<JobSpec>,
+    proved: VecDeque<Job>,
 }
 
 /// Proves batches of answers, one at a time.
@@ -172,38 +172,41 @@ impl BatchProver {
         on_progress: &dyn Fn(u8),
     ) -> Result<Proof, ContinueError> {
         // These proofs have no token lists, so their tokens are their whole statement.
-        let is_same =
-            |spec: &JobSpec| spec.ids == inference.ids() && spec.sequences == inference.sequences();
-        if let Some(spec) = self.permitted_jobs(model).unresolved.take() {
-            let is_wanted = is_same(&spec);
-            let outcome = self.submit(model, spec, on_progress);
+        let is_same = |job: &Job| {
+            job.spec().ids == inference.ids() && job.spec().sequences == inference.sequences()
+        };
+        if let Some(job) = self.permitted_jobs(model).unresolved.take() {
+            let is_wanted = is_same(&job);
+            let outcome = self.submit(model, job, on_progress);
             if is_wanted || matches!(outcome, Err(ContinueError::Prove(ProveError::Away(_)))) {
                 return outcome;
             }
         }
         let proved = &mut self.permitted_jobs(model).proved;
-        if let Some(spec) = (proved.iter().position(is_same)).and_then(|it| proved.remove(it)) {
-            return self.submit(model, spec, on_progress);
+        if let Some(job) = (proved.iter().position(is_same)).and_then(|it| proved.remove(it)) {
+            return self.submit(model, job, on_progress);
         }
         let options = ProveOptions::default().mode(JobMode::SERVED_HIDDEN.into());
         let job = self.prover.plan(model, inference, &options);
-        let spec = job.and_then(obelysk_sdk::Job::into_permitted_spec);
-        let spec = spec.map_err(|error| ProveError::Failed(error.to_string()))?;
-        self.submit(model, spec, on_progress)
+        let job = job
+            .and_then(obelysk_sdk::Job::into_permitted)
+            .map_err(|error| ProveError::Failed(error.to_string()))?;
+        self.submit(model, job, on_progress)
     }
 
     fn submit(
         &mut self,
         model: &obelysk_sdk::Model,
-        spec: JobSpec,
+        job: Job,
         on_progress: &dyn Fn(u8),
     ) -> Result<Proof, ContinueError> {
-        let prove = |prover: &mut obelysk_sdk::Prover| prover.prove_spec(model, &spec, PRIORITY);
-        let outcome = self.run(spec.sequences.len(), on_progress, prove);
+        let prove =
+            |prover: &mut obelysk_sdk::Prover| prover.run_permitted(model, job.clone(), PRIORITY);
+        let outcome = self.run(job.spec().sequences.len(), on_progress, prove);
         let jobs = self.permitted_jobs(model);
         match outcome {
-            Ok(_) => jobs.proved.push_back(spec),
-            Err(ContinueError::Prove(ProveError::Away(_))) => jobs.unresolved = Some(spec),
+            Ok(_) => jobs.proved.push_back(job),
+            Err(ContinueError::Prove(ProveError::Away(_))) => jobs.unresolved = Some(job),
             Err(_) => {}
         }
         if jobs.proved.len() > MAX_PROVED_JOBS {

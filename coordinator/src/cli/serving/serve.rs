@@ -131,7 +131,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     for name in &config.models {
         let first_use = selection.register_options();
         let model = remote::open_model(out, home, remote.as_ref(), name, first_use)?;
-        obelysk_runtime::proving::prove::check_provable_on_nodes(&model.registered)?;
+        obelysk_runtime::ungrouped::modes::check_provable_on_nodes(&model.registered)?;
         if shared_location.is_some() && model.registered.has_hidden_weights() {
             return Err(Failure::input(format!(
                 "`{name}` has hidden weights, whose limit on proofs only one machine can keep: remove --shared"

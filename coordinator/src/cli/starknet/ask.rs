@@ -28,7 +28,7 @@ use std::path::PathBuf;
 
 /// Arguments of `chain ask`.
 #[derive(Args, Debug)]
-pub struct AskArgs {
+pub(crate) struct AskArgs {
     /// Address of a contract with the functions `question` and `answer`.
     #[arg(value_name = "CONTRACT", value_parser = felt)]
     contract: Felt,
@@ -64,7 +64,7 @@ struct Asking<'a> {
 }
 
 /// Runs `chain ask`. Each step is skipped if it is done, so repeating the command resumes it.
-pub fn run(out: &Out, home: &Home, args: &AskArgs) -> Result<Report, Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &AskArgs) -> Result<Report, Failure> {
     let runtime = runtime()?;
     let sender = runtime.block_on(TERMINAL.scope(args.pay.sender(home.root())));
     let asking = Asking {

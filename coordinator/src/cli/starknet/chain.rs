@@ -1,9 +1,7 @@
 //! Runs the Starknet commands: `obelysk chain`, `obelysk submit` and the commands of the shielded
 //! pool.
 
-use super::chain_command::{
-    ChainInvocation, QuestionCommand, SubmitInvocation, VerdictCommand, WaitArgs,
-};
+use super::chain_command::{ChainSubcommand, KeyQuery, SubmitInvocation, WaitArgs};
 use super::policy::{PolicyArgs, Terms};
 use super::{ask, compressed, key_list, template};
 use crate::cli::cluster::local_cluster::runtime;
@@ -31,72 +29,50 @@ pub(super) const TERMINAL: Terminal = Terminal {
 };
 
 /// Runs a subcommand of `chain`.
-pub fn run(out: &Out, home: &Home, invocation: &ChainInvocation) -> Result<(), Failure> {
-    match invocation {
-        ChainInvocation::Contract(command) => {
-            let _secrets = load_secrets(command.secrets())?;
-            let work = TERMINAL.attach(command.run(home.root()));
-            print_result(out, runtime()?.block_on(work))
-        }
-        ChainInvocation::KeyOfLengths {
-            model,
-            prompt,
-            completion,
-            policy,
-        } => {
-            let folder = home.open(model)?;
-            let terms = policy.admit_lengths(out, home, &folder, *prompt, *completion)?;
-            let sampling = policy.sampling();
-            let report = if is_compressible(&folder.registered) {
-                Ok(compressed::key_of_lengths(
-                    out,
-                    home,
-                    &folder,
-                    *prompt,
-                    *completion,
-                    sampling,
-                )?)
-            } else if sampling.is_some() {
-                return Err(Failure::input(
-                    "a sampled answer reaches the chain only compressed: register the model with the defaults",
-                ));
-            } else {
-                command::key_of_lengths(&folder.registered, *prompt, *completion)
-            };
-            print_result(out, report.map(|report| terms.qualify(out, report)))
-        }
-        ChainInvocation::ModelKey(model, args, policy) => {
-            let report = super::model_key::report(out, home, &home.open(model)?, args, policy)?;
-            print_result(out, Ok(report))
-        }
-        ChainInvocation::KeyOfProof(about, policy) => {
-            let (names, terms) = names_of_proof(out, home, about, policy)?;
-            print_result(out, Ok(terms.qualify(out, command::key_report(&names))))
-        }
-        ChainInvocation::PublishAnswers(args) => {
+pub(crate) fn run(out: &Out, home: &Home, command: &ChainSubcommand) -> Result<(), Failure> {
+    let report = match command {
+        ChainSubcommand::Starknet(command) => return run_with_inputs(out, home, command),
+        ChainSubcommand::Wait(args) => return wait(out, home, args),
+        ChainSubcommand::Key(query) => key(out, home, query)?,
+        ChainSubcommand::Template(args) => template::report(out, home, args)?,
+        ChainSubcommand::Ask(args) => {
             let _secrets = load_secrets(args.pay.node.secrets.as_deref())?;
-            let work = TERMINAL.attach(command::publish_answers(args, home.root()));
-            print_result(out, runtime()?.block_on(work))
+            ask::run(out, home, args)?
         }
-        ChainInvocation::PublishCompressed(args) => {
+        ChainSubcommand::RegisterList(args) => {
             let _secrets = load_secrets(args.pay.node.secrets.as_deref())?;
-            let work = TERMINAL.attach(command::publish_compressed(args, home.root()));
-            print_result(out, runtime()?.block_on(work))
+            key_list::register(out, home, args)?
         }
-        ChainInvocation::Question(QuestionCommand::Template(args)) => {
-            print_result(out, Ok(template::report(out, home, args)?))
-        }
-        ChainInvocation::Question(QuestionCommand::Ask(args)) => {
-            let _secrets = load_secrets(args.pay.node.secrets.as_deref())?;
-            print_result(out, Ok(ask::run(out, home, args)?))
-        }
-        ChainInvocation::Question(QuestionCommand::RegisterList(args)) => {
-            let _secrets = load_secrets(args.pay.node.secrets.as_deref())?;
-            print_result(out, Ok(key_list::register(out, home, args)?))
-        }
-        ChainInvocation::Verdict(VerdictCommand::Wait(args)) => wait(out, home, args),
-        ChainInvocation::Other(command) => run_with_inputs(out, home, command),
+    };
+    print_result(out, Ok(report))
+}
+
+/// Reports the key of a proof, or of the given lengths. Without either, it is the model key.
+fn key(out: &Out, home: &Home, query: &KeyQuery) -> Result<Report, Failure> {
+    let policy = &query.policy;
+    if let Some(proof) = query.proof.clone() {
+        let model = query.model.clone();
+        let (names, terms) = names_of_proof(out, home, &KeyArgs { proof, model }, policy)?;
+        return Ok(terms.qualify(out, command::key_report(&names)));
     }
+    let folder = home.open(&query.model)?;
+    let Some(prompt) = query.prompt_tokens else {
+        return super::model_key::report(out, home, &folder, &query.list, policy);
+    };
+    let completion = query.completion_tokens;
+    let terms = policy.admit_lengths(out, home, &folder, prompt, completion)?;
+    let sampling = policy.sampling();
+    let report = if is_compressible(&folder.registered) {
+        compressed::key_of_lengths(out, home, &folder, prompt, completion, sampling)?
+    } else if sampling.is_some() {
+        return Err(Failure::input(
+            "a sampled answer reaches the chain only compressed: register the model with the defaults",
+        ));
+    } else {
+        command::key_of_lengths(&folder.registered, prompt, completion)
+            .map_err(|error| chain_failure(out, error))?
+    };
+    Ok(terms.qualify(out, report))
 }
 
 /// Returns the key and the claim of a proof that the policy admits.
@@ -166,7 +142,7 @@ fn run_with_inputs(out: &Out, home: &Home, chain: &ChainCommand) -> Result<(), F
 }
 
 /// Runs `submit`.
-pub fn submit(
+pub(crate) fn submit(
     out: &Out,
     home: &Home,
     SubmitInvocation { args, calldata }: &SubmitInvocation,
@@ -198,7 +174,11 @@ pub fn submit(
 }
 
 /// Runs a command of the shielded pool.
-pub fn run_pool_command(out: &Out, home: &Home, invocation: &Invocation) -> Result<(), Failure> {
+pub(crate) fn run_pool_command(
+    out: &Out,
+    home: &Home,
+    invocation: &Invocation,
+) -> Result<(), Failure> {
     let _secrets = load_secrets(invocation.command().secrets())?;
     let on_start = |report: &Report| drop(print_report(out, report));
     let confirm = interactive_terminal().map(|_| confirm as Confirm);

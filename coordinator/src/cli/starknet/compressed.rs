@@ -22,7 +22,11 @@ use obelysk_starknet::submit::{ChainModel, Submission};
 use std::path::Path;
 
 /// Reads a proof's statement without verifying it, and checks that the model can have it compressed.
-pub fn read_statement(out: &Out, model: &ModelFolder, proof: &[u8]) -> Result<Statement, Failure> {
+pub(crate) fn read_statement(
+    out: &Out,
+    model: &ModelFolder,
+    proof: &[u8],
+) -> Result<Statement, Failure> {
     let statement = match is_compressed(proof) {
         true => CompressedProof::read(proof)?.statement().clone(),
         false => Statement::of(&Header::read(&mut Reader::new(proof))?),
@@ -49,7 +53,7 @@ fn failure(out: &Out, error: GateError) -> Failure {
 }
 
 /// Returns a statement's claim, and the key that the registration gives it.
-pub fn key_and_claim(
+pub(crate) fn key_and_claim(
     out: &Out,
     home: &Home,
     model: &ModelFolder,
@@ -61,7 +65,7 @@ pub fn key_and_claim(
 }
 
 /// Derives and reports the key of all proofs with these lengths.
-pub fn key_of_lengths(
+pub(crate) fn key_of_lengths(
     out: &Out,
     home: &Home,
     model: &ModelFolder,
@@ -79,7 +83,7 @@ pub fn key_of_lengths(
 }
 
 /// Compresses a proof if necessary, wraps it and submits it.
-pub fn submit(
+pub(crate) fn submit(
     out: &Out,
     home: &Home,
     args: &SubmitArgs,
@@ -126,7 +130,7 @@ fn wrap(
 }
 
 /// Sends a wrap to the verifier.
-pub fn deliver(
+pub(crate) fn deliver(
     out: &Out,
     home: &Home,
     args: &SubmitArgs,
@@ -143,7 +147,7 @@ pub fn deliver(
 }
 
 /// Like [`submit`], but writes the transactions to a file.
-pub fn write_calldata(
+pub(crate) fn write_calldata(
     out: &Out,
     home: &Home,
     args: &SubmitArgs,

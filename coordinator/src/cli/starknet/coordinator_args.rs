@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 /// Options of `coordinator serve` for submitting proofs on chain.
 #[derive(Args, Clone, Debug, Default)]
-pub struct OnChainArgs {
+pub(crate) struct OnChainArgs {
     /// Submit each finished proof to a verifier contract, if its model was registered with `--for
     /// starknet` or `--suite poseidon252`.
     #[arg(long)]
@@ -47,7 +47,7 @@ pub struct OnChainArgs {
 
 impl OnChainArgs {
     /// Returns `settings` with the values from the command line taking precedence.
-    pub fn apply_to(self, settings: SubmitSettings) -> SubmitSettings {
+    pub(crate) fn apply_to(self, settings: SubmitSettings) -> SubmitSettings {
         let AccountArgs {
             account,
             account_name,

@@ -20,7 +20,7 @@ const MAX_LIST_BYTES: u64 = 1 << 16;
 
 /// Options that select one of a model's key lists.
 #[derive(Args, Debug)]
-pub struct KeyListArgs {
+pub(crate) struct KeyListArgs {
     /// Use the key list that covers prompts and answers of up to this many tokens together. It is derived,
     /// which takes minutes, unless it is cached or the model is known.
     #[arg(long, value_name = "N", default_value_t = DEFAULT_LIST_TOKENS, value_parser = value_parser!(u32).range(1..=4096))]
@@ -32,7 +32,7 @@ pub struct KeyListArgs {
 
 /// Arguments of `chain register-list`.
 #[derive(Args, Debug)]
-pub struct RegisterListArgs {
+pub(crate) struct RegisterListArgs {
     /// A registered model's name or folder, or a preset or hf:OWNER/NAME.
     #[arg(long)]
     model: String,
@@ -46,7 +46,7 @@ pub struct RegisterListArgs {
 }
 
 impl KeyListArgs {
-    pub fn find(&self, out: &Out, model: &Model) -> Result<KeyList, Failure> {
+    pub(crate) fn find(&self, out: &Out, model: &Model) -> Result<KeyList, Failure> {
         let Some(path) = &self.key_list else {
             return (model.key_list(self.max_tokens)).map_err(|error| report_rejection(out, error));
         };
@@ -56,7 +56,7 @@ impl KeyListArgs {
 }
 
 /// Returns the list if it is this model's.
-pub fn require_model(list: KeyList, model: &Model) -> Result<KeyList, Failure> {
+pub(crate) fn require_model(list: KeyList, model: &Model) -> Result<KeyList, Failure> {
     if list.model_id() == model.id() {
         return Ok(list);
     }
@@ -68,7 +68,7 @@ pub fn require_model(list: KeyList, model: &Model) -> Result<KeyList, Failure> {
 }
 
 /// Runs `chain register-list`.
-pub fn register(out: &Out, home: &Home, args: &RegisterListArgs) -> Result<Report, Failure> {
+pub(crate) fn register(out: &Out, home: &Home, args: &RegisterListArgs) -> Result<Report, Failure> {
     let runtime = runtime()?;
     let failed = |error| chain_failure(out, error);
     // Deriving takes minutes, so the account and the contract are checked first.

@@ -3,25 +3,25 @@
 #[cfg(feature = "starknet")]
 mod ask;
 #[cfg(feature = "starknet")]
-pub mod chain;
+pub(crate) mod chain;
 #[cfg(feature = "starknet")]
-pub mod chain_command;
+pub(crate) mod chain_command;
 #[cfg(feature = "starknet")]
 mod compressed;
 #[cfg(feature = "starknet")]
-pub mod coordinator_args;
+pub(crate) mod coordinator_args;
 #[cfg(feature = "starknet")]
 mod key_list;
 #[cfg(not(feature = "starknet"))]
-pub mod model_cost;
+pub(crate) mod model_cost;
 #[cfg(feature = "starknet")]
 mod model_key;
 #[cfg(feature = "starknet")]
 mod policy;
 #[cfg(feature = "starknet")]
-pub mod pool_command;
+pub(crate) mod pool_command;
 #[cfg(feature = "starknet")]
 mod template;
 
 #[cfg(feature = "starknet")]
-pub use obelysk_starknet::model_cost;
+pub(crate) use obelysk_starknet::model_cost;

@@ -10,15 +10,15 @@ fn refusal() -> String {
     features::refusal("an estimate of fees", "starknet")
 }
 
-pub fn unsupported(_: &Registered) -> Option<String> {
+pub(crate) fn unsupported(_: &Registered) -> Option<String> {
     Some(refusal())
 }
 
 #[derive(Clone, Copy, serde::Serialize)]
-pub enum JobCost {}
+pub(crate) enum JobCost {}
 
 impl JobCost {
-    pub fn new(_: &Registered, _: &PublicInput, _: Mode) -> Result<Self, String> {
+    pub(crate) fn new(_: &Registered, _: &PublicInput, _: Mode) -> Result<Self, String> {
         Err(refusal())
     }
 }
@@ -29,14 +29,14 @@ impl fmt::Display for JobCost {
     }
 }
 
-pub enum ModelCost {}
+pub(crate) enum ModelCost {}
 
 impl ModelCost {
-    pub fn new(_: &Registered) -> Result<Self, String> {
+    pub(crate) fn new(_: &Registered) -> Result<Self, String> {
         Err(refusal())
     }
 
-    pub fn lines(&self) -> Vec<String> {
+    pub(crate) fn lines(&self) -> Vec<String> {
         match *self {}
     }
 }

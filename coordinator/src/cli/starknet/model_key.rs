@@ -13,7 +13,7 @@ use obelysk_starknet::command::Report;
 use obelysk_starknet::submit::compressed::is_compressible;
 
 /// Derives a model's key list unless it is known, and reports its model key.
-pub fn report(
+pub(crate) fn report(
     out: &Out,
     home: &Home,
     model: &ModelFolder,

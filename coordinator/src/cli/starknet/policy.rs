@@ -28,7 +28,7 @@ use std::path::PathBuf;
 
 /// The options with which the caller says which statements it accepts.
 #[derive(Args, Debug)]
-pub struct PolicyArgs {
+pub(crate) struct PolicyArgs {
     /// The temperature of a sampled answer. A proof must have this one [default: 0, which is greedy].
     #[arg(long, requires = "seed", value_parser = parse_temperature)]
     temperature: Option<u32>,
@@ -57,7 +57,7 @@ pub struct PolicyArgs {
 }
 
 /// All that a key fixes beside the model, and the warnings about its verdicts.
-pub struct Terms {
+pub(crate) struct Terms {
     model_id: [u8; 32],
     tokens: u64,
     sequences: Vec<Sequence>,
@@ -68,7 +68,7 @@ pub struct Terms {
 
 impl PolicyArgs {
     /// Returns the policy of a command that has no options for sampling or choices.
-    pub const fn greedy(strict: StrictArgs) -> Self {
+    pub(crate) const fn greedy(strict: StrictArgs) -> Self {
         Self {
             temperature: None,
             seed: None,
@@ -78,13 +78,13 @@ impl PolicyArgs {
         }
     }
 
-    pub fn sampling(&self) -> Option<Sampling> {
+    pub(crate) fn sampling(&self) -> Option<Sampling> {
         let temperature = self.temperature.filter(|&temperature| temperature > 0);
         (temperature.zip(self.seed)).map(|(temperature, seed)| Sampling { temperature, seed })
     }
 
     /// Applies the policy to a text with these lengths. An encoder has no completion.
-    pub fn admit_lengths(
+    pub(crate) fn admit_lengths(
         &self,
         out: &Out,
         home: &Home,
@@ -101,7 +101,7 @@ impl PolicyArgs {
     }
 
     /// Applies the policy to all padded answers of a model.
-    pub fn admit_model(
+    pub(crate) fn admit_model(
         &self,
         out: &Out,
         home: &Home,
@@ -158,7 +158,7 @@ impl PolicyArgs {
     }
 
     /// Applies the policy to the statement of a proof, which need not be valid: the contract verifies it.
-    pub fn admit_proof(
+    pub(crate) fn admit_proof(
         &self,
         out: &Out,
         home: &Home,
@@ -211,7 +211,7 @@ impl PolicyArgs {
 
 impl Terms {
     /// Makes these the terms of a model key.
-    pub fn up_to(self, tokens: u32) -> Self {
+    pub(crate) fn up_to(self, tokens: u32) -> Self {
         Self {
             tokens: tokens.into(),
             is_model_key: true,
@@ -220,7 +220,7 @@ impl Terms {
     }
 
     /// Adds these terms to a report's JSON, and prints them on stderr, because scripts read the key from stdout.
-    pub fn qualify(&self, out: &Out, mut report: Report) -> Report {
+    pub(crate) fn qualify(&self, out: &Out, mut report: Report) -> Report {
         let describe = |sequence: &Sequence| {
             let choice = sequence.sampling.map(sampling_flags);
             format!(

@@ -9,7 +9,7 @@ const GROUP: &str = "pool";
 
 /// A parsed subcommand of `pool`.
 #[derive(Debug)]
-pub struct PoolInvocation(pub Box<Invocation>);
+pub(crate) struct PoolInvocation(pub Box<Invocation>);
 
 impl FromArgMatches for PoolInvocation {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {

@@ -28,7 +28,7 @@ const SPACE_SPELLINGS: [&str; 3] = ["Ġ", "▁", " "];
 
 /// Arguments of `chain template`.
 #[derive(Args, Debug)]
-pub struct TemplateArgs {
+pub(crate) struct TemplateArgs {
     /// A registered model's name or folder, or a preset or hf:OWNER/NAME. Its weights are not needed.
     #[arg(long)]
     model: String,
@@ -99,7 +99,7 @@ fn is_number(slot: &str) -> bool {
 }
 
 /// Runs `chain template`.
-pub fn report(out: &Out, home: &Home, args: &TemplateArgs) -> Result<Report, Failure> {
+pub(crate) fn report(out: &Out, home: &Home, args: &TemplateArgs) -> Result<Report, Failure> {
     let model = register::open_model(out, home, &args.model)?;
     if !model.is_decoder() {
         return Err(Failure::input(

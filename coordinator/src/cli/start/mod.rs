@@ -1,5 +1,5 @@
 //! Implements the commands that go from a model's name to a verified proof: `demo` and `run`.
 
-pub mod demo;
+pub(crate) mod demo;
 #[cfg(feature = "serve")]
-pub mod run;
+pub(crate) mod run;

@@ -12,7 +12,7 @@ use obelysk_protocol::verifier::ungrouped::read_segment;
 use obelysk_sdk::Trees;
 
 /// Returns the parts of a proof, unless it has layer groups.
-pub fn parts(header: &Header) -> Option<Parts> {
+pub(crate) fn parts(header: &Header) -> Option<Parts> {
     let trees = if header.is_joint() {
         Trees::Joint
     } else {

@@ -11,7 +11,7 @@ use obelysk_shard::registration::weight_tree_bytes;
 
 /// Describes the openings of a model, unless it has layer groups. `segment_bits` is the security of
 /// its `circuits` in the default mode, and `opening_bits` that of the aggregated opening.
-pub fn openings(
+pub(crate) fn openings(
     model: &Registered,
     circuits: &[Circuit],
     segment_bits: f64,
@@ -36,7 +36,7 @@ pub fn openings(
 }
 
 /// Describes the files of a model's trees, unless it has layer groups.
-pub fn tree_files(model: &Registered) -> Option<TreeFiles> {
+pub(crate) fn tree_files(model: &Registered) -> Option<TreeFiles> {
     let joint_bytes = || weight_tree_bytes(&model.descriptor);
     (!model.is_grouped()).then(|| TreeFiles {
         groups: None,
@@ -45,7 +45,7 @@ pub fn tree_files(model: &Registered) -> Option<TreeFiles> {
 }
 
 /// Prints what one joint tree costs in a cluster.
-pub fn print_cluster_limit(out: &Out, limits: &Limits) {
+pub(crate) fn print_cluster_limit(out: &Out, limits: &Limits) {
     if limits.trees == Trees::Joint {
         out.field("in a cluster", "one node makes each proof");
     }
@@ -53,7 +53,7 @@ pub fn print_cluster_limit(out: &Out, limits: &Limits) {
 
 /// Estimates the size of a proof in mode 1, if the model has separate trees. That gives 3.7 MB for
 /// GPT-2 and 8.4 MB for SmolLM2-135M, whose short proofs have 3.9 and 8.2 MB.
-pub fn separate_proof_bytes(model: &Registered) -> Option<u64> {
+pub(crate) fn separate_proof_bytes(model: &Registered) -> Option<u64> {
     const SEGMENT_BYTES: u64 = 256 << 10;
     (!model.is_joint()).then(|| segment_count(&model.descriptor) as u64 * SEGMENT_BYTES)
 }

@@ -15,7 +15,7 @@ const BINARY_NAME: &str = "obelysk";
 
 /// Arguments of `completions`.
 #[derive(Debug, Args)]
-pub struct CompletionsArgs {
+pub(crate) struct CompletionsArgs {
     /// Shell to generate the completion script for.
     #[arg(value_enum)]
     pub shell: Shell,
@@ -23,14 +23,14 @@ pub struct CompletionsArgs {
 
 /// Arguments of `manual`.
 #[derive(Debug, Args)]
-pub struct ManualArgs {
+pub(crate) struct ManualArgs {
     /// Output folder, such as ~/.local/share/man/man1. Created if it does not exist.
     #[arg(value_name = "DIR")]
     pub folder: PathBuf,
 }
 
 /// Prints a script that completes commands, options and their values.
-pub fn print_completions(out: &Out, args: &CompletionsArgs) -> Result<(), Failure> {
+pub(crate) fn print_completions(out: &Out, args: &CompletionsArgs) -> Result<(), Failure> {
     let mut root_command = help::command();
     let mut script = completion_script(args.shell, &mut root_command)?;
     if args.shell == Shell::Fish {
@@ -65,7 +65,7 @@ fn nested_fish_completions(group: &mut clap::Command) -> Result<String, Failure>
 }
 
 /// Writes a man page for the binary and one for each subcommand.
-pub fn run(out: &Out, args: &ManualArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, args: &ManualArgs) -> Result<(), Failure> {
     // The `help` subcommand would add a duplicate page for every command.
     let mut root_command = help::command().disable_help_subcommand(true);
     root_command.build();

@@ -1,8 +1,8 @@
 //! Implements `bench`, `secrets`, `completions` and `manual`.
 
 #[cfg(feature = "tools")]
-pub mod bench;
+pub(crate) mod bench;
 #[cfg(feature = "tools")]
-pub mod manual;
+pub(crate) mod manual;
 #[cfg(feature = "serve")]
-pub mod secrets;
+pub(crate) mod secrets;

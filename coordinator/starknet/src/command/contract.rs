@@ -1,8 +1,6 @@
 //! Implements `chain call` and `chain invoke`, which run a function of any contract.
 
-use super::{
-    CommandFuture, FeeArgs, NodeArgs, PayArgs, Report, completion_report, dry_run_report, felt,
-};
+use super::{FeeArgs, NodeArgs, PayArgs, Report, completion_report, dry_run_report, felt};
 use crate::arguments::parse_arguments;
 use crate::chain::Chain;
 use crate::error::join_reasons;
@@ -12,24 +10,13 @@ use crate::sender::Sender;
 use crate::session::Step;
 use crate::transaction::Call;
 use crate::{ChainError, Felt};
-use clap::{Args, Subcommand};
+use clap::Args;
 use serde_json::json;
 use std::fmt::Write as _;
 use std::path::Path;
 
 /// Shorter values are more likely to be numbers than text.
 const MIN_TEXT_BYTES: usize = 3;
-
-/// Subcommands of `obelysk chain` that run a function of a contract.
-#[derive(Clone, Debug, Subcommand)]
-#[non_exhaustive]
-pub enum ContractCommand {
-    /// Read a function's result from a contract. Needs no account, and changes nothing.
-    Call(CallArgs),
-    /// Run a function of a contract in a transaction. Repeating an interrupted command resumes it;
-    /// repeating a finished one sends another transaction.
-    Invoke(Box<InvokeArgs>),
-}
 
 /// A contract's function with its arguments.
 #[derive(Args, Clone, Debug)]
@@ -51,7 +38,7 @@ pub struct CallArgs {
     #[command(flatten)]
     target: FunctionArgs,
     #[command(flatten)]
-    node: NodeArgs,
+    pub(super) node: NodeArgs,
 }
 
 /// Arguments of `invoke`.
@@ -60,29 +47,7 @@ pub struct InvokeArgs {
     #[command(flatten)]
     target: FunctionArgs,
     #[command(flatten)]
-    pay: PayArgs,
-}
-
-impl ContractCommand {
-    /// Like [`super::ChainCommand::secrets`].
-    pub fn secrets(&self) -> Option<&Path> {
-        match self {
-            Self::Call(args) => args.node.secrets.as_deref(),
-            Self::Invoke(args) => args.pay.node.secrets.as_deref(),
-        }
-    }
-
-    /// Runs the command. The journal of a transaction is stored under `home`.
-    ///
-    /// # Errors
-    /// Fails if the account cannot be loaded, the node is unreachable, the contract or the function
-    /// does not exist, or the function fails.
-    pub fn run<'a>(&'a self, home: &'a Path) -> CommandFuture<'a> {
-        match self {
-            Self::Call(args) => Box::pin(call(args)),
-            Self::Invoke(args) => Box::pin(invoke(args, home)),
-        }
-    }
+    pub(super) pay: PayArgs,
 }
 
 impl FunctionArgs {
@@ -158,7 +123,7 @@ impl Function<'_> {
     }
 }
 
-async fn call(args: &CallArgs) -> Result<Report, ChainError> {
+pub(super) async fn call(args: &CallArgs) -> Result<Report, ChainError> {
     let function = args.target.parse()?;
     let result = function.call(&args.node.connect().await?).await?;
     let text = match result.is_empty() {
@@ -171,7 +136,7 @@ async fn call(args: &CallArgs) -> Result<Report, ChainError> {
     })
 }
 
-async fn invoke(
+pub(super) async fn invoke(
     InvokeArgs { target, pay }: &InvokeArgs,
     home: &Path,
 ) -> Result<Report, ChainError> {

@@ -10,12 +10,6 @@ use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::registered::Registered;
 use serde_json::json;
 
-/// Reports a proof's key, which stands for the model and the lengths, and its claim, which stands for
-/// the input and the output.
-pub(super) fn key_of_proof(model: &Registered, proof: &[u8]) -> Result<Report, ChainError> {
-    Ok(key_report(&ChainModel::new(model, proof)?))
-}
-
 /// Reports a key and a claim.
 #[must_use]
 pub fn key_report(chain_model: &ChainModel) -> Report {

@@ -2,38 +2,26 @@
 //! to an address list. A contract is listed only after the node has confirmed it.
 
 use super::report::{describe_transaction, dry_run_report};
-use super::{CommandFuture, PublishArgs, Report};
+use super::{PublishArgs, Report};
 use crate::ChainError;
 use crate::fee::strk_rounded_up;
 use crate::receipt::write_atomically;
 use crate::release::{
-    ANSWERS_CONTRACTS, COMPRESSED_CONTRACTS, Contract, Publication, VERIFIER, with_libraries,
+    ANSWERS_CONTRACTS, COMPRESSED_CONTRACTS, CONTRACTS, Contract, Publication, VERIFIER,
+    with_libraries,
 };
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 use std::path::Path;
 
-/// Publishes the contracts that compressed proofs need.
-///
-/// # Errors
-/// Fails like `chain publish`.
-pub fn publish_compressed<'a>(args: &'a PublishArgs, home: &'a Path) -> CommandFuture<'a> {
-    Box::pin(publish(args, COMPRESSED_CONTRACTS, home))
-}
-
-/// Publishes those contracts and `Answers`.
-///
-/// # Errors
-/// Fails like `chain publish`.
-pub fn publish_answers<'a>(args: &'a PublishArgs, home: &'a Path) -> CommandFuture<'a> {
-    Box::pin(publish(args, ANSWERS_CONTRACTS, home))
-}
-
-pub(super) async fn publish(
-    args: &PublishArgs,
-    contracts: &[Contract],
-    home: &Path,
-) -> Result<Report, ChainError> {
+pub(super) async fn publish(args: &PublishArgs, home: &Path) -> Result<Report, ChainError> {
+    let contracts: &[Contract] = if args.answers {
+        ANSWERS_CONTRACTS
+    } else if args.compressed {
+        COMPRESSED_CONTRACTS
+    } else {
+        &CONTRACTS
+    };
     // Validate the address list before paying for anything.
     let list = args
         .addresses

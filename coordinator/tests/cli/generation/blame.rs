@@ -32,13 +32,12 @@ impl Cluster {
                 &mut |_| (),
             ))
             .unwrap();
-        JobSpec {
+        JobSpec::new(
             model,
-            mode: MODE_AGGREGATED,
-            ids: [&PROMPT[..], &request.prompts[0].completion].concat(),
-            sequences: vec![Sequence::greedy(PROMPT.len() as u32, TOKENS as u32)],
-            permit: None,
-        }
+            MODE_AGGREGATED,
+            [&PROMPT[..], &request.prompts[0].completion].concat(),
+            vec![Sequence::greedy(PROMPT.len() as u32, TOKENS as u32)],
+        )
     }
 
     #[track_caller]

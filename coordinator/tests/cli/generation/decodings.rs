@@ -182,14 +182,17 @@ impl Generators {
     /// Returns the job for these answers, with the cluster's lists.
     pub(super) fn job(&self, answers: &[GivenCompletion]) -> JobSpec {
         let lists = self.score(answers, &mut |_| ()).unwrap().into_iter();
-        let spec = JobSpec {
-            model: self.model,
-            mode: MODE_AGGREGATED,
-            ids: answers.iter().flat_map(GivenCompletion::ids).collect(),
-            sequences: answers.iter().map(GivenCompletion::sequence).collect(),
-            permit: None,
-        };
-        spec.with_lists(&lists.map(Result::unwrap).collect::<Vec<_>>())
+        JobSpec {
+            lists: obelysk_protocol::circuit::lists::encode(
+                &lists.map(Result::unwrap).collect::<Vec<_>>(),
+            ),
+            ..JobSpec::new(
+                self.model,
+                MODE_AGGREGATED,
+                answers.iter().flat_map(GivenCompletion::ids).collect(),
+                answers.iter().map(GivenCompletion::sequence).collect(),
+            )
+        }
     }
 }
 

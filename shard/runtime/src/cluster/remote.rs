@@ -21,7 +21,7 @@ use obelysk_net::service::masks::{MaskSource, NextMask};
 use obelysk_net::service::score::{self, TooFar};
 use obelysk_net::service::{Dialer, ServiceError, catalog};
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::circuit::lists::{ListsError, TokenMask};
+use obelysk_protocol::circuit::lists::ListsError;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::verifier::registered::Registered;
 use std::path::{Path, PathBuf};
@@ -122,18 +122,7 @@ impl ClusterClient {
     }
 
     /// Completes a request's prompts on the nodes, showing the first completion as it grows.
-    pub fn complete(
-        &self,
-        host: &dyn Host,
-        model: &ModelFolder,
-        request: Request,
-    ) -> Result<Vec<Vec<u32>>, Error> {
-        let prompts = self.complete_prompts(host, model, request)?;
-        Ok(prompts.into_iter().map(|it| it.completion).collect())
-    }
-
-    /// Like [`Self::complete`], but returns the prompts with their completions.
-    pub(crate) fn complete_prompts(
+    pub(crate) fn complete(
         &self,
         host: &dyn Host,
         model: &ModelFolder,
@@ -175,19 +164,6 @@ impl ClusterClient {
             return Err(ClusterError::TokenOutsideVocabulary.into());
         }
         Ok(request.prompts)
-    }
-
-    /// Completes a prompt on the nodes, with one token from each mask.
-    pub fn complete_masked(
-        &self,
-        model: &ModelFolder,
-        prompt: Prompt,
-        masks: &[TokenMask],
-    ) -> Result<Vec<u32>, Error> {
-        let masks = masks.to_vec();
-        let next_mask = move |completion: &[u32]| masks.get(completion.len()).cloned();
-        let prompt = self.complete_constrained(model, prompt, Vec::new(), Box::new(next_mask))?;
-        Ok(prompt.completion)
     }
 
     /// Completes a prompt with any decoding on the nodes, and asks `next_mask` for each token's mask.
@@ -444,7 +420,6 @@ pub fn fetched_folders(home: &HomeFolder, name: &str) -> Vec<PathBuf> {
 
 /// Returns whether a cluster's nodes can generate and score with a model. They prove others too.
 pub fn runs_on_stages(model: &ModelFolder) -> bool {
-    // Only a registration with hidden weights has an epoch.
     model.registered.descriptor.int16().is_some() && !model.registered.has_hidden_weights()
 }
 
@@ -476,17 +451,6 @@ pub fn select<'a>(
         )),
         None => Err(Error::NoWeights(model.path.clone())),
     }
-}
-
-/// Like [`select`], for scoring. Local weights take precedence over [`GenerateOn`].
-pub(crate) fn select_for_scoring<'a>(
-    remote: Option<&'a ClusterClient>,
-    model: &ModelFolder,
-) -> Result<Option<&'a ClusterClient>, Error> {
-    if has_weights(model) && local_weight_bytes(model).is_some() {
-        return Ok(None);
-    }
-    select(remote, model)
 }
 
 /// Returns whether a model's folder has more than the files that clients and verifiers need.

@@ -5,7 +5,6 @@ use crate::error::{ClusterError, Error};
 use crate::host::Host;
 use crate::models::home::HomeFolder;
 use crate::models::model_folder::ModelFolder;
-use crate::proving::group_job::GroupJobSpec;
 use crate::proving::job_bytes::JobSpec;
 use crate::proving::nodes::Nodes;
 use obelysk_net::CoordinatorAddress;
@@ -138,15 +137,14 @@ impl Nodes for JobClient {
         &self,
         host: &dyn Host,
         model: &ModelFolder,
-        job: &GroupJobSpec,
+        spec: &JobSpec,
         priority: u8,
     ) -> Result<JobResult, Error> {
         // A program that runs for long outlives the credential that it started with.
         let credential = self.credential.as_ref();
         let current = credential.and_then(|client| client.reread(&self.address));
         let submitter = self.submitter(current.as_ref().or(credential), priority);
-        let bytes = job.encode();
-        let spec = &job.own;
+        let bytes = spec.encode();
         let mut on_event = host.watch_job(model.registered.groups().count());
         let submitted = async {
             if !self.joins_jobs {

@@ -52,8 +52,9 @@ pub struct Completions {
 
 /// The completion of one prompt.
 #[derive(Clone, Default)]
-struct Completion {
-    ids: Vec<u32>,
+pub struct Completion {
+    /// The generated tokens.
+    pub ids: Vec<u32>,
     is_out_of_range: bool,
     has_wrapped: bool,
 }
@@ -131,7 +132,7 @@ pub fn complete_all(
             .load(&weights, cache_bytes, |text| bar.note(text))
             .and_then(|offload| {
                 for group in groups {
-                    completions.extend(complete(
+                    completions.extend(complete_here(
                         descriptor,
                         &weights,
                         offload.as_ref(),
@@ -251,7 +252,7 @@ pub fn open_weights(
 }
 
 /// Completes prompts on a cluster's nodes, in prompt order.
-fn complete_on_cluster(
+pub fn complete_on_cluster(
     host: &dyn Host,
     model: &ModelFolder,
     remote: &ClusterClient,
@@ -266,7 +267,7 @@ fn complete_on_cluster(
     });
     let Some(start_masks) = generation.masks else {
         let request = Request::new(model.id, prompts.collect(), eos.to_vec());
-        let prompts = remote.complete_prompts(host, model, request)?;
+        let prompts = remote.complete(host, model, request)?;
         return Ok(prompts.into_iter().map(Completion::from).collect());
     };
     // A stream carries the masks of only one completion.
@@ -281,7 +282,7 @@ fn complete_on_cluster(
 }
 
 /// Completes prompts on this machine, in prompt order. They share passes over the weights.
-fn complete(
+pub fn complete_here(
     descriptor: &Descriptor,
     weights: &dyn WeightSource,
     offload: Option<&Offload<'_>>,

@@ -52,7 +52,7 @@ impl GenerationDevices {
         let shared: Vec<Arc<Gpu>> = gpus.drain(..).map(Arc::new).collect();
         let lent = shared.iter().cloned().map(GenerationGpu::new);
         let outcome = work(&Self::new(lent.collect(), gpu_only));
-        let take_back = |gpu| Arc::into_inner(gpu).expect("generation has released the GPU");
+        let take_back = |gpu| Arc::into_inner(gpu).expect("generation no longer holds the GPU");
         gpus.extend(shared.into_iter().map(take_back));
         outcome
     }

@@ -205,7 +205,7 @@ pub fn measure_on_cluster(
     outcome?
 }
 
-/// Measures completions on the nodes of `remote` if `remote::select_for_scoring` chooses them, and
+/// Measures completions on the nodes of `remote` if [`remote::select`] chooses them, and
 /// otherwise on `devices`. All of them are checked first.
 pub fn measure_all(
     host: &dyn Host,
@@ -220,7 +220,7 @@ pub fn measure_all(
         given.check(descriptor)?;
         require_decoding(model, given.decoding(), !given.masks().is_empty())?;
     }
-    let results = match remote::select_for_scoring(remote, model)? {
+    let results = match remote::select(remote, model)? {
         Some(remote) => measure_on_cluster(host, model, given, remote)?
             .into_iter()
             .map(|result| result.map(Into::into))

@@ -36,9 +36,7 @@ impl GenerationNotes {
         let wanted = settings.suppressed_tokens(descriptor.vocab() as usize);
         if suppressed_tokens.is_empty() && !wanted.is_empty() {
             not_applied.push(
-                "suppressed tokens, which need int16 weights in format 3, registered with the \
-                 defaults of release 0.2.2 or later"
-                    .to_owned(),
+                "suppressed tokens, which need a new registration with int16 weights".to_owned(),
             );
         }
         Self {

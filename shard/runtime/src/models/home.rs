@@ -44,7 +44,7 @@ impl HomeFolder {
     /// Resolves the home folder without creating it.
     ///
     /// The order of precedence is `explicit`, `$OBELYSK_HOME`, the platform's data folder if it
-    /// exists, `$OBELYSK_DIR` (the name that legacy scripts use), and finally the platform's data
+    /// exists, `$OBELYSK_DIR` (the name that the shell pipeline uses), and finally the platform's data
     /// folder even if it does not exist yet.
     pub fn find(explicit: Option<PathBuf>) -> Result<Self, Error> {
         let env_path = |name: &str| {

@@ -1,20 +1,17 @@
 //! Checks that a job can be proved with enough security, before any work starts.
 
-use super::group_job::GroupJobSpec;
 use super::job_bytes::JobSpec;
 use crate::ungrouped::modes;
 use obelysk_net::engine::CheckError;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView as _};
 use obelysk_protocol::verifier::groups::{Group, ProofLayout, span_circuit};
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::{VerifyError, soundness};
+use obelysk_protocol::verifier::soundness;
 use std::ops::Range;
 use std::panic::resume_unwind;
-use std::sync::Arc;
 use std::{slice, thread};
 
 /// The most threads that build a job's circuits. Each holds one circuit at a time.
@@ -26,41 +23,26 @@ const MAX_THREADS: usize = 16;
 /// # Errors
 /// Returns [`CheckError::Spec`] with the reason why the job is rejected.
 pub fn admit<S: HashSuite>(model: &Registered, spec: &JobSpec) -> Result<(), CheckError> {
-    admit_with_circuits::<S>(model, spec, &|statement, segment| {
-        build_circuit(model, statement, segment)
-    })
-}
-
-/// Like [`admit`], also for a link of a continued proof.
-///
-/// # Errors
-/// Same as [`admit`].
-pub fn admit_group_job<S: HashSuite>(
-    model: &Registered,
-    job: &GroupJobSpec,
-) -> Result<(), CheckError> {
-    if job.link.is_none() {
-        return admit::<S>(model, &job.own);
-    }
-    let statement = job.uncommitted_link(model).or_else(spec_error)?;
-    admit_statement(model, &statement, &|statement, segment| {
-        build_circuit(model, statement, segment)
-    })
-}
-
-fn build_circuit(
-    model: &Registered,
-    statement: &LazyStatement,
-    segment: usize,
-) -> Result<Arc<Circuit>, VerifyError> {
-    Ok(Arc::new(statement.circuit(model, segment)?.into_owned()))
+    let statement = match (&spec.link, &model.descriptor) {
+        (Some(_), _) => spec.uncommitted_link(model),
+        // Neither circuits nor security depend on an encoder's output, which is not known yet.
+        (None, Descriptor::Encoder(encoder)) => {
+            let input = PublicInput {
+                output: vec![0; encoder.width as usize],
+                ..spec.input()
+            };
+            LazyStatement::new::<S>(model, input, spec.mode)
+        }
+        (None, _) => spec.statement::<S>(model, &[], &[]),
+    };
+    admit_statement(model, &statement.or_else(spec_error)?)
 }
 
 /// Calls [`admit`] with the hash suite that the model is registered for.
 ///
 /// # Errors
 /// Same as [`admit`].
-pub fn admit_registered(model: &Registered, spec: &JobSpec) -> Result<(), CheckError> {
+pub(super) fn admit_registered(model: &Registered, spec: &JobSpec) -> Result<(), CheckError> {
     if model.suite() == Poseidon252::ID {
         admit::<Poseidon252>(model, spec)
     } else {
@@ -68,36 +50,13 @@ pub fn admit_registered(model: &Registered, spec: &JobSpec) -> Result<(), CheckE
     }
 }
 
-/// Like [`admit`], but obtains circuits from a callback, which may have them cached.
-pub(crate) fn admit_with_circuits<S: HashSuite>(
-    model: &Registered,
-    spec: &JobSpec,
-    circuit_source: &CircuitSource<'_>,
-) -> Result<(), CheckError> {
-    // Neither circuits nor security depend on an encoder's output, which is not known yet.
-    let output = match &model.descriptor {
-        Descriptor::Encoder(d) => vec![0; d.width as usize],
-        Descriptor::Int8(_) | Descriptor::Int16(_) => spec.input().output,
-    };
-    let input = PublicInput {
-        output,
-        ..spec.input()
-    };
-    let statement = LazyStatement::new::<S>(model, input, spec.mode).or_else(spec_error)?;
-    admit_statement(model, &statement, circuit_source)
-}
-
 /// Rejects a valid statement whose circuits cannot be built, or give too little security.
-fn admit_statement(
-    model: &Registered,
-    statement: &LazyStatement,
-    circuit_source: &CircuitSource<'_>,
-) -> Result<(), CheckError> {
+fn admit_statement(model: &Registered, statement: &LazyStatement) -> Result<(), CheckError> {
     let segments = model.segments(&statement.input);
     let span_bits = |span: Range<usize>| {
         let circuit = match span.len() {
-            1 => circuit_source(statement, span.start),
-            _ => span_circuit(model, statement, span).map(|merged| Arc::new(merged.into_owned())),
+            1 => statement.circuit(model, span.start),
+            _ => span_circuit(model, statement, span),
         };
         let circuit = circuit.or_else(spec_error)?;
         modes::check_mode_0(model, statement.mode, &circuit).or_else(spec_error)?;
@@ -120,10 +79,6 @@ fn admit_statement(
     }
     Ok(())
 }
-
-/// A callback that returns a segment's circuit.
-pub(crate) type CircuitSource<'a> =
-    dyn Fn(&LazyStatement, usize) -> Result<Arc<Circuit>, VerifyError> + Sync + 'a;
 
 fn spec_error<T>(error: impl std::fmt::Display) -> Result<T, CheckError> {
     Err(CheckError::Spec(error.to_string()))

@@ -1,25 +1,16 @@
-//! Makes continued proofs: cuts an answer into links, proves them in this process or as a cluster's jobs,
-//! and checks the chain against the answer before it is returned.
+//! Plans a continued proof: what it inherits from its parent, and how the rest is cut into links, each of
+//! which is one statement.
 
-use super::group_job::GroupJobSpec;
-use super::local_prover::Prover;
-use super::prove::{ProofWithCost, Stopwatch, is_for_statement, own_proof_options};
-use crate::error::{ClusterError, Error, ProofFault, RequestError};
+use crate::error::{Error, RequestError};
 use crate::machine::MemoryBudget;
+use crate::models::model_folder::ModelFolder;
 use obelysk_model::cuts::{LinkModel, plan_links};
 use obelysk_model::validate::internal::link_limits;
-use obelysk_net::engine::links::is_state_missing;
-use obelysk_net::submit::{JobResult, Phase};
 use obelysk_protocol::circuit::descriptor::Int16Model;
-use obelysk_protocol::transcript::Digest;
-use obelysk_protocol::verifier::bytes::Reader;
-use obelysk_protocol::verifier::continued::{LinkHeader, MAX_LINKS, check_model};
+use obelysk_protocol::verifier::continued::{MAX_LINKS, check_model};
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::{self, Checkpoint, CompletionScore, VerifyError, VerifyOptions};
-use obelysk_shard::local::Progress;
-use std::fmt::Display;
+use obelysk_protocol::verifier::{Checkpoint, VerifyError};
 use std::ops::Range;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 pub use obelysk_model::cuts::LinkLimits;
 pub use obelysk_protocol::circuit::continued::Answer;
@@ -58,181 +49,153 @@ fn not_continuable(error: VerifyError) -> RequestError {
     })
 }
 
-/// An answer that is cut into links.
-pub struct Chain<'a> {
-    model: &'a Registered,
-    model_id: Digest,
-    answer: &'a Answer,
-    parent: Option<&'a Checkpoint>,
-    /// The rows of each link. There is at least one.
-    links: Vec<Range<usize>>,
+/// An option that cannot be combined with a continued proof.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub enum Conflict {
+    /// A job that outlives its client.
+    #[error(
+        "each link of a continued proof is a job that its client submits: remove --detach, or prove \
+         the whole text without --continue and --continuable"
+    )]
+    Detach,
+    /// Several sequences.
+    #[error(
+        "a continued proof has one prompt and its answer: give --prompt or --ids instead of \
+         --batch, or remove --continue and --continuable"
+    )]
+    Batch,
+    /// A hidden prompt or completion.
+    #[error(
+        "a continued proof shows its whole text: remove --hide, or prove the whole text without \
+         --continue and --continuable"
+    )]
+    HiddenText,
+    /// A proof for a contract.
+    #[error(
+        "a contract cannot verify continued proofs: remove --for, or prove the whole text without \
+         --continue and --continuable"
+    )]
+    Contract,
+    /// Another mode than the default.
+    #[error("a continued proof has only the default mode: remove --mode")]
+    Opening,
 }
 
-impl<'a> Chain<'a> {
-    /// Cuts an answer. The first link starts after the longest prefix of the prompt that `parent` can pass on,
-    /// which may be empty.
+impl From<Conflict> for Error {
+    fn from(conflict: Conflict) -> Self {
+        RequestError::NotContinuable(conflict.to_string()).into()
+    }
+}
+
+/// Checks that a proof of this model can be continued, and can start from `parent`.
+///
+/// # Errors
+/// [`RequestError::NotContinuable`].
+pub fn check(model: &ModelFolder, parent: Option<&Checkpoint>) -> Result<(), RequestError> {
+    require_continuable(&model.registered)?;
+    match parent.map(Checkpoint::model_id) {
+        Some(id) if *id != model.id => Err(RequestError::NotContinuable(format!(
+            "the earlier proof is of model {}: give that model, or start again with --continuable",
+            hex::encode(id)
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// The checkpoint of a continued proof, and the numbers of rows that it inherited and proved.
+#[derive(Clone, Debug)]
+pub struct ChainSummary {
+    /// The checkpoint from which a later proof can start. It is the verdict's, so it has a security level.
+    pub checkpoint: Checkpoint,
+    /// The rows whose keys and values came from the parent.
+    pub inherited_tokens: usize,
+    /// The rows that were proved.
+    pub new_tokens: usize,
+    /// The number of links.
+    pub links: usize,
+    /// The reason why nothing was inherited, if nothing was.
+    pub why_not_inherited: Option<&'static str>,
+}
+
+/// An answer that is proved in links.
+#[derive(Clone)]
+pub struct Chain {
+    answer: Answer,
+    /// The parent, unless nothing is inherited from it.
+    parent: Option<Checkpoint>,
+    why_not_inherited: Option<&'static str>,
+    max_link_rows: Option<usize>,
+}
+
+impl Chain {
+    pub(super) fn new(
+        model: &ModelFolder,
+        answer: Answer,
+        parent: Option<&Checkpoint>,
+        max_link_rows: Option<usize>,
+    ) -> Result<Self, RequestError> {
+        check(model, parent)?;
+        let prompt = answer.prompt();
+        let why_not_inherited = match parent.map(|parent| parent.inheritable(prompt)) {
+            None => Some("this is a first step"),
+            Some(0) if prompt.len() == 1 => {
+                Some("the prompt has one token, which is always proved")
+            }
+            Some(0) if model.registered.descriptor.is_hybrid() => Some(
+                "a hybrid model continues only from two multiples of 64 tokens, near the ends of \
+                 the earlier prompt and answer, and this prompt can use neither",
+            ),
+            Some(0) => Some("the prompt and the earlier text differ in their first token"),
+            Some(_) => None,
+        };
+        Ok(Self {
+            answer,
+            parent: parent.filter(|_| why_not_inherited.is_none()).cloned(),
+            why_not_inherited,
+            max_link_rows,
+        })
+    }
+
+    pub(super) const fn answer(&self) -> &Answer {
+        &self.answer
+    }
+
+    pub(super) const fn parent(&self) -> Option<&Checkpoint> {
+        self.parent.as_ref()
+    }
+
+    /// Returns the rows of each link, of which there is at least one. The first starts after the longest
+    /// prefix of the prompt that the parent can pass on.
     ///
     /// # Errors
-    /// [`RequestError::NotContinuable`] if the model's proofs cannot be continued, or the limits allow
-    /// only links so short that there would be too many.
-    pub fn plan(
-        model: &'a Registered,
-        answer: &'a Answer,
-        parent: Option<&'a Checkpoint>,
-        limits: LinkLimits,
-    ) -> Result<Self, RequestError> {
-        let inherited = parent.map_or(0, |parent| parent.inheritable(answer.prompt()));
+    /// [`RequestError::NotContinuable`] if the limits allow only links so short that there would be too many.
+    pub(super) fn cut(
+        &self,
+        model: &Registered,
+        mut limits: LinkLimits,
+    ) -> Result<Vec<Range<usize>>, RequestError> {
+        limits.max_rows = self.max_link_rows.unwrap_or(limits.max_rows);
+        let prompt = self.answer.prompt();
+        let inherited = self.parent().map_or(0, |parent| parent.inheritable(prompt));
         let link_model = LinkModel::new(model).map_err(not_continuable)?;
-        let links = plan_links(link_model, answer, inherited, limits);
+        let links = plan_links(link_model, &self.answer, inherited, limits);
         if links.len() > MAX_LINKS {
             return Err(RequestError::NotContinuable(format!(
                 "the text needs {} links, and one proof holds {MAX_LINKS}: raise --link-tokens",
                 links.len()
             )));
         }
-        Ok(Self {
-            model,
-            model_id: model.id(),
-            answer,
-            parent,
-            links,
-        })
+        Ok(links)
     }
 
-    /// Returns the rows of each link.
-    #[must_use]
-    pub fn links(&self) -> &[Range<usize>] {
-        &self.links
-    }
-
-    /// Returns the number of rows whose keys and values come from the parent.
-    #[must_use]
-    pub fn inherited_rows(&self) -> usize {
-        self.links.first().map_or(0, |rows| rows.start)
-    }
-
-    /// Proves the links with a prover that has loaded the model, from the parent's state. Progress counts
-    /// the steps of all links together.
-    ///
-    /// # Errors
-    /// [`Error::Prove`] if the answer is not the model's or proving fails, and [`Error::FaultyProof`] if
-    /// the proof is invalid, or states something else.
-    pub fn prove_in_process(
-        &self,
-        prover: &dyn Prover,
-        parent: Option<&TextState>,
-        progress: &Progress<'_>,
-    ) -> Result<(VerifiedChain, TextState), Error> {
-        let stopwatch = Stopwatch::start();
-        let segments = |rows: &Range<usize>| {
-            let (input, _) = self.answer.link(rows.clone());
-            self.model.segments(&input).count()
-        };
-        // Each segment is committed, and then proved.
-        let steps = 2 * self.links.iter().map(segments).sum::<usize>();
-        let done = AtomicUsize::new(0);
-        let chain = prover.prove_chain(self.answer, parent, &self.links, &|phase, _, _| {
-            progress(phase, done.fetch_add(1, Ordering::Relaxed) + 1, steps);
-        })?;
-        let (proved, checkpoint) = stopwatch.verify(chain.proof, chain.phases, |proof| {
-            let checkpoint = self.check(proof)?;
-            let is_of_state = checkpoint.id() == chain.state.checkpoint().id();
-            (is_of_state.then_some(checkpoint)).ok_or(ProofFault::OtherInput)
-        })?;
-        Ok((VerifiedChain { proved, checkpoint }, chain.state))
-    }
-
-    /// Proves the links in turn, each as a job that `run` takes with the link's index, and joins their
-    /// results. If the nodes lack a parent's states, the link is submitted again so that they restore them.
-    /// Pass the result to [`Self::accept`].
-    ///
-    /// # Errors
-    /// The first other error of `run`.
-    pub fn run_jobs<E: Display>(
-        &self,
-        mut run: impl FnMut(usize, &GroupJobSpec) -> Result<JobResult, E>,
-    ) -> Result<JobResult, E> {
-        let mut whole = JobResult {
-            job: [0; 32],
-            proof: Vec::new(),
-            phases: Vec::new(),
-            peak_memory_bytes: 0,
-            nodes: Vec::new(),
-        };
-        let mut parent = self.parent.cloned();
-        for (index, rows) in self.links.iter().enumerate() {
-            let job =
-                GroupJobSpec::of_link(self.model_id, self.answer, rows.clone(), parent.as_ref());
-            let link = match run(index, &job) {
-                Err(error) if is_state_missing(&error.to_string()) => {
-                    tracing::info!(
-                        link = index,
-                        "the nodes restore the earlier keys and values"
-                    );
-                    run(index, &job.restoring())?
-                }
-                outcome => outcome?,
-            };
-            let header = LinkHeader::read(&mut Reader::new(&link.proof));
-            append(&mut whole, link);
-            // Verifying rejects a link without a header, and gives the reason.
-            let Ok(header) = header else { break };
-            parent = Some(header.claimed_checkpoint(self.model.descriptor.is_hybrid()));
-        }
-        Ok(whole)
-    }
-
-    /// Accepts a cluster's result only if its proof verifies and is for this answer.
-    ///
-    /// # Errors
-    /// [`Error::Cluster`] otherwise.
-    pub fn accept(&self, result: JobResult) -> Result<VerifiedChain, Error> {
-        Ok(VerifiedChain {
-            checkpoint: (self.check(&result.proof)).map_err(ClusterError::FaultyProof)?,
-            proved: result.into(),
-        })
-    }
-
-    /// Verifies a continued proof, and compares it with the answer. Returns the verdict's checkpoint.
-    fn check(&self, proof: &[u8]) -> Result<Checkpoint, ProofFault> {
-        let Self { model, answer, .. } = *self;
-        let options =
-            (self.parent.into_iter()).fold(own_proof_options(), VerifyOptions::checkpoint);
-        let verdict = verifier::verify(model, proof, &options)?;
-        let scores = CompletionScore::of_answer(&model.descriptor, answer).ok();
-        let sequences = [answer.sequence()];
-        let is_for_answer =
-            is_for_statement(&self.model_id, &verdict, answer.ids(), &sequences, scores);
-        let checkpoint = verdict.checkpoint().filter(|_| is_for_answer);
-        checkpoint.cloned().ok_or(ProofFault::OtherInput)
-    }
-}
-
-/// A continued proof that has been verified.
-#[non_exhaustive]
-pub struct VerifiedChain {
-    /// The bytes of all links, and their cost.
-    pub proved: ProofWithCost,
-    /// The verdict's checkpoint. Unlike a prover's, it has a security level, so store this one.
-    pub checkpoint: Checkpoint,
-}
-
-/// Adds the result of the next link's job. The whole takes that job's id.
-fn append(whole: &mut JobResult, link: JobResult) {
-    whole.job = link.job;
-    whole.proof.extend(link.proof);
-    whole.peak_memory_bytes = whole.peak_memory_bytes.max(link.peak_memory_bytes);
-    if link.nodes.len() > whole.nodes.len() {
-        whole.nodes = link.nodes;
-    }
-    for phase in link.phases {
-        let is_same = |sum: &&mut Phase| sum.name == phase.name;
-        match whole.phases.iter_mut().find(is_same) {
-            Some(sum) => {
-                sum.wall_s += phase.wall_s;
-                sum.core_s += phase.core_s;
-            }
-            None => whole.phases.push(phase),
+    pub(super) fn summarize(&self, links: &[Range<usize>], checkpoint: Checkpoint) -> ChainSummary {
+        let inherited_tokens = links.first().map_or(0, |rows| rows.start);
+        ChainSummary {
+            checkpoint,
+            inherited_tokens,
+            new_tokens: self.answer.rows() - inherited_tokens,
+            links: links.len(),
+            why_not_inherited: self.why_not_inherited,
         }
     }
 }

@@ -132,7 +132,6 @@ pub fn min_gpus_per_segment(
     gpus: &[Gpu],
     requested: Option<u32>,
 ) -> Result<usize, Error> {
-    // Only a registration with hidden weights has an epoch.
     let has_hidden_weights = model.registered.has_hidden_weights();
     let count = gpus.len();
     match requested.map(|gpus| gpus as usize) {

@@ -58,12 +58,6 @@ pub(super) fn diagnose(
     }
 }
 
-/// Like [`diagnose`], for a continued proof. Its tokens were generated or measured before, so the GPU is
-/// the suspect. If the input is at fault after all, the CPU rejects it when it takes over.
-pub(super) fn diagnose_link(error: Error, gpus: &str) -> Error {
-    diagnose(error, gpus, || Ok(()))
-}
-
 /// Runs all segments of the job on the CPU, without proving them.
 pub(super) fn forward_on_cpu(model: &ModelFolder, spec: &JobSpec) -> Result<(), Error> {
     let weights = model.open_weights(MemoryBudget::of_node(1).weight_bytes(), &|_| ())?;

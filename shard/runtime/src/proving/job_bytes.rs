@@ -1,36 +1,35 @@
-//! Encodes the blobs exchanged during a proof job: specification, boundaries (the hidden states
-//! between groups), commitments and challenge. All encodings are little-endian, bounded and
+//! Encodes the blobs exchanged while a statement is proved: specification, boundaries (the hidden
+//! states between groups), commitments and challenge. All encodings are little-endian, bounded and
 //! canonical. The table gives the result of each kind of work item, which covers one layer group.
 //!
 //! | Kind | Blob |
 //! |---|---|
 //! | forward | the hidden state after the group, 2 bytes per value of an encoder, 3 of an int8
-//! decoder, 4 of an int16 decoder; with grants then its [`state_salt`]; empty after the head |
+//! decoder, 4 of an int16 decoder; with a permit then its [`state_salt`]; empty after the head |
 //! | commit | value root, BLAKE3 of the forward blob, and for an encoder's head the pooled output
 //! as `i64` |
 //! | prove | the group's piece of the proof |
 //!
-//! `group_job.rs` has the blobs of a continued proof's links.
+//! A link of a continued proof adds to these blobs:
+//!
+//! | Blob | A link's |
+//! |---|---|
+//! | specification | starts with the fields that `link_spec.rs` encodes |
+//! | forward | if the job restores states, it starts with the hidden state of all of the parent's rows |
+//! | commit | starts with the root of the group's state |
+//! | challenge | starts with those roots of all groups |
 
-use crate::error::Error;
+use super::link_spec::LinkSpec;
 use crate::ungrouped::modes::JobMode;
-use obelysk_gates::compressed::Statement;
 use obelysk_protocol::PROTOCOL_VERSION;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
-use obelysk_protocol::circuit::lists::{self, MAX_OUTPUT_VALUES, SequenceLists};
-use obelysk_protocol::circuit::padded::Padded;
+use obelysk_protocol::circuit::lists::MAX_OUTPUT_VALUES;
 use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
-use obelysk_protocol::field::QM31;
 use obelysk_protocol::masks::Key;
-use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
-use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::LazyStatement;
-use obelysk_protocol::verifier::boundary::boundary_count;
+use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::bytes::{BytesError, Reader};
-use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::seed::open_statement;
 use obelysk_protocol::verifier::text::TextOpening;
 use obelysk_shard::hiding::SharedKeys;
 
@@ -42,9 +41,10 @@ const GRANT_BYTES: usize = 2 * size_of::<Digest>();
 /// Maximum number of token ids, as in a proof header: every row (a token that the model reads) has
 /// one id, and every sequence, which has at least one row, predicts one more.
 const MAX_IDS: usize = MAX_LONG_TOKENS + MAX_SEQUENCES;
-/// The word that separates a job's token ids from its token lists. No vocabulary has this id.
+/// The word between the token ids and the token lists, which are encoded under one count. No vocabulary
+/// has this id.
 const LISTS_MARKER: u32 = u32::MAX - 1;
-/// Maximum number of words in [`JobSpec::ids`]. A value of the token lists takes two.
+/// The maximum of that count. A value of the token lists takes two.
 const MAX_WORDS: usize = MAX_IDS + 1 + 2 * MAX_OUTPUT_VALUES;
 
 /// An error in decoding a blob.
@@ -93,8 +93,7 @@ pub struct Permit {
     /// The keys that neighbouring segments share. They also authenticate the number, the job and
     /// the hidden tokens as the registrar's.
     pub shared: SharedKeys,
-    /// One grant per segment. If a permit has none, nodes receive the whole permit, and need the
-    /// model's secret.
+    /// One grant per segment.
     pub grants: Vec<Grant>,
 }
 
@@ -169,7 +168,8 @@ impl Permit {
     }
 }
 
-/// The specification of a proof job.
+/// One statement to prove, as a cluster takes it: a whole proof, or one link of a continued proof.
+/// `statement.rs` derives the verifier's form from it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JobSpec {
     /// Model id.
@@ -177,16 +177,33 @@ pub struct JobSpec {
     /// Proof mode, by default 2. A layer group has one opening in every mode; see
     /// [`crate::ungrouped::modes`].
     pub mode: u8,
-    /// Token ids: a decoder's prompts with their completions. The job's token lists follow if it
-    /// has any, so read the ids through [`Self::token_ids`].
+    /// Token ids: a decoder's prompts with their completions, or the own rows of a link.
     pub ids: Vec<u32>,
     /// For a decoder, the division of `ids` into sequences. Empty for an encoder.
     pub sequences: Vec<Sequence>,
+    /// A decoder's token lists, as the values of a statement's output.
+    pub lists: Vec<i64>,
     /// Present if and only if the model has hidden weights.
     pub permit: Option<Permit>,
+    /// What precedes the own rows, if this is a link.
+    pub link: Option<LinkSpec>,
 }
 
 impl JobSpec {
+    /// Returns the specification of a whole proof of these tokens, without token lists or a permit.
+    #[must_use]
+    pub const fn new(model: Digest, mode: u8, ids: Vec<u32>, sequences: Vec<Sequence>) -> Self {
+        Self {
+            model,
+            mode,
+            ids,
+            sequences,
+            lists: Vec::new(),
+            permit: None,
+            link: None,
+        }
+    }
+
     /// Returns the canonical encoding.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -208,14 +225,22 @@ impl JobSpec {
     /// Returns the encoding without the permit. A permit is issued for these bytes.
     #[must_use]
     pub(crate) fn encode_without_permit(&self) -> Vec<u8> {
-        let mut out = MAGIC.to_vec();
+        let mut words = self.ids.clone();
+        if !self.lists.is_empty() {
+            words.push(LISTS_MARKER);
+            words.extend(
+                self.lists
+                    .iter()
+                    .flat_map(|&v| [v as u32, (v >> 32) as u32]),
+            );
+        }
+        let mut out = self.link.as_ref().map_or_else(Vec::new, LinkSpec::encode);
+        out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&PROTOCOL_VERSION.to_le_bytes());
         out.push(self.mode);
         out.extend_from_slice(&self.model);
-        out.extend_from_slice(&(self.ids.len() as u32).to_le_bytes());
-        self.ids
-            .iter()
-            .for_each(|id| out.extend_from_slice(&id.to_le_bytes()));
+        out.extend_from_slice(&(words.len() as u32).to_le_bytes());
+        out.extend(words.iter().flat_map(|word| word.to_le_bytes()));
         out.extend_from_slice(&(self.sequences.len() as u32).to_le_bytes());
         self.sequences
             .iter()
@@ -224,81 +249,14 @@ impl JobSpec {
         out
     }
 
-    /// Returns this job with the token lists of its sequences, one entry for each.
-    #[must_use]
-    pub fn with_lists(self, lists: &[SequenceLists]) -> Self {
-        self.with_list_values(&lists::encode(lists))
-    }
-
-    /// Like [`Self::with_lists`], for the lists as a statement's output has them.
-    pub(super) fn with_list_values(mut self, values: &[i64]) -> Self {
-        self.ids.truncate(self.token_ids().len());
-        if !values.is_empty() {
-            self.ids.push(LISTS_MARKER);
-            self.ids
-                .extend(values.iter().flat_map(|&v| [v as u32, (v >> 32) as u32]));
-        }
-        self
-    }
-
-    /// Returns the job that proves the same answer as a padded statement. A model key covers its compressed proof.
-    ///
-    /// # Errors
-    /// [`Error::NotCompressible`] unless this is one greedy and exact answer, with at most choices, of a model whose
-    /// proofs can be compressed.
-    pub fn padded(&self, model: &Registered) -> Result<Self, Error> {
-        let padded = Padded::new(&model.descriptor, &self.input());
-        let input = padded
-            .map_err(|error| Error::NotCompressible(error.to_string()))?
-            .input();
-        Statement::blank(model, &input, self.mode)?;
-        let spec = Self {
-            ids: input.ids,
-            sequences: input.sequences,
-            ..self.clone()
-        };
-        Ok(spec.with_list_values(&input.output))
-    }
-
-    /// Returns the token ids, without the token lists.
-    #[must_use]
-    pub fn token_ids(&self) -> &[u32] {
-        self.split_words().0
-    }
-
-    /// Returns whether the job has token lists.
-    #[must_use]
-    pub fn has_lists(&self) -> bool {
-        !self.split_words().1.is_empty()
-    }
-
-    /// Returns the token ids, and the two halves of each value of the token lists. Words that are
-    /// not well-formed lists count as ids, which no model accepts.
-    fn split_words(&self) -> (&[u32], &[[u32; 2]]) {
-        let lengths = self
-            .sequences
-            .iter()
-            .map(|s| u64::from(s.prompt) + u64::from(s.completion));
-        let tokens = usize::try_from(lengths.sum::<u64>()).unwrap_or(usize::MAX);
-        if let Some((ids @ [_, ..], [LISTS_MARKER, words @ ..])) = self.ids.split_at_checked(tokens)
-            && let (pairs @ [_, ..], []) = words.as_chunks()
-        {
-            return (ids, pairs);
-        }
-        (&self.ids, &[])
-    }
-
     /// Returns the public input. It has a decoder's token lists, but not an encoder's output, which
     /// is not known yet and which no circuit depends on.
     #[must_use]
     pub fn input(&self) -> PublicInput {
-        let (ids, lists) = self.split_words();
-        let value =
-            |&[low, high]: &[u32; 2]| (u64::from(low) | u64::from(high) << 32).cast_signed();
         PublicInput {
-            ids: ids.to_vec(),
+            ids: self.ids.clone(),
             sequences: self.sequences.clone(),
-            output: lists.iter().map(value).collect(),
+            output: self.lists.clone(),
         }
     }
 
@@ -314,8 +272,14 @@ impl JobSpec {
     /// Decodes the canonical encoding.
     ///
     /// # Errors
-    /// [`JobBytesError`], also for another protocol version or an unknown mode.
+    /// [`JobBytesError`], also for another protocol version, an unknown mode, or a link that contradicts
+    /// itself.
     pub fn decode(data: &[u8]) -> Result<Self, JobBytesError> {
+        Self::decode_link(data).unwrap_or_else(|| Self::decode_own(data))
+    }
+
+    /// Decodes a whole proof's specification, or the own rows of a link.
+    pub(crate) fn decode_own(data: &[u8]) -> Result<Self, JobBytesError> {
         let what = "specification";
         let to_error = decode_error(what);
         let mut reader = Reader::new(data);
@@ -338,25 +302,20 @@ impl JobSpec {
             return Err(JobBytesError::Content { what, cause });
         }
         let n = reader.count(MAX_WORDS).map_err(&to_error)?;
-        let ids = reader.many(n, Reader::u32).map_err(&to_error)?;
+        let words = reader.many(n, Reader::u32).map_err(&to_error)?;
         let n = reader.count(MAX_SEQUENCES).map_err(&to_error)?;
         let sequences = reader
             .many(n, |reader| Sequence::read(|| reader.u32()))
             .map_err(&to_error)?;
-        let mut spec = Self {
-            model,
-            mode,
-            ids,
-            sequences,
-            permit: None,
-        };
-        if spec.token_ids().len() > MAX_IDS {
-            let found = spec.token_ids().len();
+        let (ids, lists) = split_words(&words, &sequences);
+        if ids.len() > MAX_IDS {
             return Err(to_error(BytesError::TooMany {
-                found,
+                found: ids.len(),
                 bound: MAX_IDS,
             }));
         }
+        let mut spec = Self::new(model, mode, ids.to_vec(), sequences);
+        spec.lists = lists;
         if reader.remaining() > 0 {
             spec.permit =
                 Some(Permit::read(&mut reader, spec.input().hidden_tokens()).map_err(&to_error)?);
@@ -370,12 +329,70 @@ impl JobSpec {
     pub fn text(&self) -> Option<&TextOpening> {
         self.permit.as_ref()?.shared.text.as_ref()
     }
+
+    /// Decodes a group's commit, which must have `channels` output values.
+    ///
+    /// # Errors
+    /// Fails if `data` has the wrong length.
+    pub fn decode_commit(&self, data: &[u8], channels: usize) -> Result<CommitBlob, JobBytesError> {
+        let what = "commit";
+        let to_error = decode_error(what);
+        let mut reader = Reader::new(data);
+        let state_root = self.link.as_ref().map(|_| reader.digest()).transpose();
+        let commit = CommitBlob {
+            state_root: state_root.map_err(&to_error)?,
+            root: reader.digest().map_err(&to_error)?,
+            after: reader.digest().map_err(&to_error)?,
+            output: read_output(&mut reader, channels).map_err(&to_error)?,
+        };
+        expect_end(what, &reader)?;
+        Ok(commit)
+    }
+
+    /// Decodes the challenge.
+    ///
+    /// # Errors
+    /// Fails if the data is truncated, has trailing bytes or has an oversized count.
+    pub fn decode_challenge(
+        &self,
+        model: &Registered,
+        data: &[u8],
+    ) -> Result<Challenge, JobBytesError> {
+        let what = "challenge";
+        let mut reader = Reader::new(data);
+        let challenge =
+            Challenge::read(&mut reader, self.state_count(model)).map_err(decode_error(what))?;
+        expect_end(what, &reader)?;
+        Ok(challenge)
+    }
+}
+
+/// Separates the token ids from the values of the token lists. Words that are not well-formed lists count
+/// as ids, which no model accepts.
+fn split_words<'a>(words: &'a [u32], sequences: &[Sequence]) -> (&'a [u32], Vec<i64>) {
+    let lengths = sequences
+        .iter()
+        .map(|s| u64::from(s.prompt) + u64::from(s.completion));
+    let tokens = usize::try_from(lengths.sum::<u64>()).unwrap_or(usize::MAX);
+    let value = |&[low, high]: &[u32; 2]| (u64::from(low) | u64::from(high) << 32).cast_signed();
+    if let Some((ids @ [_, ..], [LISTS_MARKER, halves @ ..])) = words.split_at_checked(tokens)
+        && let (pairs @ [_, ..], []) = halves.as_chunks()
+    {
+        return (ids, pairs.iter().map(value).collect());
+    }
+    (words, Vec::new())
+}
+
+fn read_output(reader: &mut Reader<'_>, channels: usize) -> Result<Vec<i64>, BytesError> {
+    reader.many(channels, |reader| reader.u64().map(u64::cast_signed))
 }
 
 /// The data from all commit work items that the prove items need. The statement and the
 /// Fiat-Shamir seed are derived from it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Challenge {
+    /// The root of each group's state. Empty unless the statement is a link.
+    pub state_roots: Vec<Digest>,
     /// An encoder's pooled output. Empty for a decoder.
     pub output: Vec<i64>,
     /// The Merkle root of each group's values, and then that of the hidden tokens if there are any.
@@ -384,20 +401,12 @@ pub struct Challenge {
     pub seed_nonce: u64,
 }
 
-/// A job's statement and its Fiat-Shamir seed.
-#[derive(Debug)]
-pub struct OpenJob {
-    /// The statement to prove.
-    pub statement: LazyStatement,
-    /// The seed from which each segment's own transcript is derived.
-    pub seed: Seed,
-}
-
 impl Challenge {
     /// Returns the canonical encoding.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = (self.output.len() as u32).to_le_bytes().to_vec();
+        let mut out = self.state_roots.as_flattened().to_vec();
+        out.extend_from_slice(&(self.output.len() as u32).to_le_bytes());
         self.output
             .iter()
             .for_each(|v| out.extend_from_slice(&v.to_le_bytes()));
@@ -407,80 +416,17 @@ impl Challenge {
         out
     }
 
-    /// Decodes the canonical encoding.
-    ///
-    /// # Errors
-    /// Fails if the data is truncated, has trailing bytes or has an oversized count.
-    pub fn decode(data: &[u8]) -> Result<Self, JobBytesError> {
-        let what = "challenge";
-        let to_error = decode_error(what);
-        let mut reader = Reader::new(data);
-        let n = reader.count(MAX_COUNT).map_err(&to_error)?;
-        let output = reader
-            .many(n, |reader| reader.u64().map(u64::cast_signed))
-            .map_err(&to_error)?;
-        let n = reader.count(MAX_COUNT).map_err(&to_error)?;
-        let roots = reader.many(n, Reader::digest).map_err(&to_error)?;
-        let seed_nonce = reader.u64().map_err(&to_error)?;
-        expect_end(what, &reader)?;
+    fn read(reader: &mut Reader<'_>, states: usize) -> Result<Self, BytesError> {
+        let state_roots = reader.many(states, Reader::digest)?;
+        let channels = reader.count(MAX_COUNT)?;
+        let output = read_output(reader, channels)?;
+        let roots = reader.count(MAX_COUNT)?;
         Ok(Self {
+            state_roots,
             output,
-            roots,
-            seed_nonce,
+            roots: reader.many(roots, Reader::digest)?,
+            seed_nonce: reader.u64()?,
         })
-    }
-
-    /// Returns the proof header with these boundary values.
-    #[must_use]
-    pub fn header<S: HashSuite>(&self, spec: &JobSpec, boundaries: Vec<QM31>) -> Header {
-        let PublicInput {
-            ids,
-            sequences,
-            output,
-        } = spec.input_with_output(&self.output);
-        Header {
-            version: PROTOCOL_VERSION,
-            suite: S::ID,
-            mode: spec.mode,
-            model_id: spec.model,
-            ids,
-            sequences,
-            output,
-            roots: self.roots.clone(),
-            seed_nonce: self.seed_nonce,
-            boundaries,
-        }
-    }
-
-    /// Like [`Self::header`], in the proof format of this model.
-    #[must_use]
-    pub fn header_for<S: HashSuite>(
-        &self,
-        model: &Registered,
-        spec: &JobSpec,
-        boundaries: Vec<QM31>,
-    ) -> Header {
-        Header {
-            version: model.proof_version(),
-            ..self.header::<S>(spec, boundaries)
-        }
-    }
-
-    /// Recomputes the statement and the seed.
-    ///
-    /// # Errors
-    /// [`VerifyError`] if the specification and the challenge do not match the model or each other.
-    pub fn open<S: HashSuite>(
-        &self,
-        model: &Registered,
-        spec: &JobSpec,
-    ) -> Result<OpenJob, VerifyError> {
-        // The seed does not depend on the boundary values, which are not known yet, so zeros are
-        // used as placeholders.
-        let zeros = vec![QM31::default(); boundary_count(model, &spec.input())];
-        let header = self.header_for::<S>(model, spec, zeros);
-        let (statement, _, seed) = open_statement::<S>(model, &header)?;
-        Ok(OpenJob { statement, seed })
     }
 }
 
@@ -533,7 +479,7 @@ pub fn hidden_from_bytes(
     Ok(data.chunks_exact(size).map(value).collect())
 }
 
-/// Returns the salt that is appended to a hidden state in a job with grants, derived from the key
+/// Returns the salt that is appended to a hidden state in a job with a permit, derived from the key
 /// of its boundary. Logs and journals store the digests of states, which without a salt could
 /// confirm a guess of the text.
 #[must_use]
@@ -555,8 +501,10 @@ pub fn strip_salt<'a>(data: &'a [u8], boundary: Option<&Key>) -> Result<&'a [u8]
 }
 
 /// The result of a commit work item.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CommitBlob {
+    /// Root of the group's state, in a link.
+    pub state_root: Option<Digest>,
     /// Root of the group's values.
     pub root: Digest,
     /// BLAKE3 digest of the forward blob that this item recomputed.
@@ -570,32 +518,8 @@ impl CommitBlob {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let output = self.output.iter().flat_map(|v| v.to_le_bytes());
-        self.root
-            .into_iter()
-            .chain(self.after)
-            .chain(output)
-            .collect()
-    }
-
-    /// Decodes the canonical encoding, which must have `channels` output values.
-    ///
-    /// # Errors
-    /// Fails if `data` has the wrong length.
-    pub fn decode(data: &[u8], channels: usize) -> Result<Self, JobBytesError> {
-        let what = "commit";
-        let to_error = decode_error(what);
-        let mut reader = Reader::new(data);
-        let root = reader.digest().map_err(&to_error)?;
-        let after = reader.digest().map_err(&to_error)?;
-        let output = reader
-            .many(channels, |reader| reader.u64().map(u64::cast_signed))
-            .map_err(&to_error)?;
-        expect_end(what, &reader)?;
-        Ok(Self {
-            root,
-            after,
-            output,
-        })
+        let roots = self.state_root.into_iter().chain([self.root, self.after]);
+        roots.flatten().chain(output).collect()
     }
 }
 
@@ -606,13 +530,7 @@ mod tests {
     #[test]
     fn every_blob_has_one_encoding() {
         let sequences = vec![Sequence::greedy(1, 2), Sequence::greedy(1, 1)];
-        let spec = JobSpec {
-            model: [3; 32],
-            mode: 1,
-            ids: vec![1, 2, 3, 4, 5],
-            sequences,
-            permit: None,
-        };
+        let spec = JobSpec::new([3; 32], 1, vec![1, 2, 3, 4, 5], sequences);
         let permit = |text| {
             Some(Permit {
                 number: 7,
@@ -673,11 +591,13 @@ mod tests {
             output: vec![-5, 7],
             roots: vec![[1; 32], [2; 32]],
             seed_nonce: 9,
+            state_roots: Vec::new(),
         };
         let commit = CommitBlob {
             root: [4; 32],
             after: [5; 32],
             output: vec![i64::MIN, 1],
+            state_root: None,
         };
         let blobs = [spec.encode(), challenge.encode(), commit.encode()];
         assert_eq!(JobSpec::decode(&blobs[0]).as_ref(), Ok(&spec));
@@ -710,17 +630,38 @@ mod tests {
             JobSpec::decode(&aggregated.encode()).as_ref(),
             Ok(&aggregated)
         );
-        assert_eq!(Challenge::decode(&blobs[1]).as_ref(), Ok(&challenge));
-        assert_eq!(CommitBlob::decode(&blobs[2], 2).as_ref(), Ok(&commit));
-        let decoders: [fn(&[u8]) -> bool; 3] = [
-            |data| JobSpec::decode(data).is_ok(),
-            |data| Challenge::decode(data).is_ok(),
-            |data| CommitBlob::decode(data, 2).is_ok(),
+        let read_challenge = |data: &[u8]| {
+            let mut reader = Reader::new(data);
+            let challenge = Challenge::read(&mut reader, 0).ok();
+            challenge.filter(|_| reader.remaining() == 0)
+        };
+        assert_eq!(read_challenge(&blobs[1]), Some(challenge));
+        assert_eq!(spec.decode_commit(&blobs[2], 2).as_ref(), Ok(&commit));
+        let decoders: [&dyn Fn(&[u8]) -> bool; 3] = [
+            &|data| JobSpec::decode(data).is_ok(),
+            &|data| read_challenge(data).is_some(),
+            &|data| spec.decode_commit(data, 2).is_ok(),
         ];
         for (blob, decodes) in blobs.iter().zip(decoders) {
             let longer = [&blob[..], &[0]].concat();
             assert!((0..blob.len()).all(|n| !decodes(&blob[..n])) && !decodes(&longer));
         }
+    }
+
+    #[test]
+    fn token_lists_follow_the_ids_behind_a_marker() {
+        let spec = JobSpec {
+            lists: vec![5, -2],
+            ..JobSpec::new([3; 32], 2, vec![7, 8], vec![Sequence::greedy(1, 1)])
+        };
+        let golden = [
+            &format!("4f424b4a 02000000 02 {}", "03".repeat(32)),
+            "07000000 07000000 08000000 feffffff 05000000 00000000 feffffff ffffffff",
+            "01000000 01000000 01000000",
+        ];
+        let golden = hex::decode(golden.concat().replace(' ', "")).unwrap();
+        assert_eq!(spec.encode(), golden);
+        assert_eq!(JobSpec::decode(&golden), Ok(spec));
     }
 
     #[test]

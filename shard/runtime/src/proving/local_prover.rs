@@ -1,10 +1,11 @@
-//! Proves complete jobs in this process, without a cluster, for every hash suite and device. The
+//! Loads a model for proving in this process, with any hash suite and on any device. The
 //! generic prover is instantiated here, so this crate needs an optimised build.
 
 use super::hidden;
 use super::job_bytes::JobSpec;
 use crate::machine::MemoryBudget;
 use crate::models::model_folder::{ModelFolder, ModelFolderError};
+use crate::ungrouped::modes;
 use crate::{NodeBackend, NodeSuite};
 use obelysk_cuda::gpu::Gpu;
 use obelysk_cuda::groups::form_groups;
@@ -14,7 +15,6 @@ use obelysk_model::WeightSource;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::continued::Answer;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252};
-use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::{Checkpoint, VerifyError};
@@ -37,30 +37,12 @@ fn weight_bytes() -> usize {
 
 /// A model that is loaded and ready for proving.
 pub trait Prover {
-    /// Proves a public input. An encoder's output is ignored.
+    /// Proves one statement, giving the same bytes as a cluster would.
     ///
     /// # Errors
-    /// Fails if the input or the mode does not suit the model, or if proving fails.
-    fn prove(
-        &self,
-        input: &PublicInput,
-        mode: Mode,
-        progress: &Progress<'_>,
-    ) -> Result<(Proof, Phases), JobError>;
-
-    /// Proves a job, giving the same bytes as a cluster would. With hidden weights, it uses the
-    /// job's permit.
-    ///
-    /// # Errors
-    /// Same as [`Prover::prove`]; also fails if the permit is invalid.
-    fn prove_job(
-        &self,
-        job: &JobSpec,
-        mode: Mode,
-        progress: &Progress<'_>,
-    ) -> Result<(Proof, Phases), JobError> {
-        self.prove(&job.input(), mode, progress)
-    }
+    /// Fails if the input or the mode does not suit the model, if hidden weights lack a valid permit, or if
+    /// proving fails.
+    fn prove(&self, spec: &JobSpec, progress: &Progress<'_>) -> Result<(Proof, Phases), JobError>;
 
     /// Makes a continued proof, as [`continued::prove_chain`] describes.
     ///
@@ -110,13 +92,9 @@ impl<S: HashSuite, B: Backend> LocalProver<S, B> {
 }
 
 impl<S: HashSuite, B: Backend> Prover for LocalProver<S, B> {
-    fn prove(
-        &self,
-        input: &PublicInput,
-        mode: Mode,
-        progress: &Progress<'_>,
-    ) -> Result<(Proof, Phases), JobError> {
-        local::prove_across_devices(&self.devices(), input, mode, progress)
+    fn prove(&self, spec: &JobSpec, progress: &Progress<'_>) -> Result<(Proof, Phases), JobError> {
+        let mode = modes::of_spec(spec)?;
+        local::prove_across_devices(&self.devices(), &spec.input(), mode, progress)
     }
 
     fn prove_chain(
@@ -159,7 +137,6 @@ pub(crate) fn load_split(
     gpus: Vec<Gpu>,
     split: usize,
 ) -> Result<Box<dyn Prover>, ModelFolderError> {
-    // Only registrations with hidden weights have an epoch.
     if model.registered.has_hidden_weights() {
         let weights = model.open_weights(weight_bytes(), &|_| ())?;
         return Ok(match gpus.into_iter().next() {
@@ -236,14 +213,11 @@ pub fn register(
     model: &dyn WeightSource,
     security: SecurityParams,
     manifest: Digest,
-    output: (&Path, Codewords),
+    dir: &Path,
     progress: &dyn Fn(usize),
 ) -> Result<Registered, RegisterError> {
-    let (dir, codewords) = output;
     let cpu = NodeBackend::default();
-    register_with(
-        &cpu, suite, model, security, manifest, dir, codewords, progress,
-    )
+    register_with(&cpu, suite, model, security, manifest, dir, progress)
 }
 
 /// Like [`register`], with any encoder.
@@ -254,13 +228,13 @@ pub(crate) fn register_with<E: WeightEncoder>(
     security: SecurityParams,
     manifest: Digest,
     dir: &Path,
-    codewords: Codewords,
     progress: &dyn Fn(usize),
 ) -> Result<Registered, E::Error> {
     let register = match suite {
         Poseidon252::ID => register_with_codewords::<Poseidon252, E>,
         _ => register_with_codewords::<Blake2s, E>,
     };
+    let codewords = Codewords::Recomputed;
     register(encoder, model, security, manifest, dir, codewords, progress)
 }
 

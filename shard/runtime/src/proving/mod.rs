@@ -1,18 +1,21 @@
-//! Proves jobs. [`prove`] checks a job and its proof, and [`local_prover`] hands it to
-//! `obelysk-shard` with the kernels of a CPU or of GPUs.
+//! Proves jobs. A [`job::Job`] is one statement or a chain of them, and an [`executor::Executor`] runs it
+//! [in this process](in_process) or on [`nodes`], and verifies the proof.
 
 pub mod admission;
 pub mod caches;
 pub mod chain;
-pub mod chain_job;
+pub mod cost;
 pub mod device;
 pub mod estimate;
+pub mod executor;
 mod gpu_fault;
-pub mod group_job;
 pub mod hidden;
+pub mod in_process;
+pub mod job;
 pub mod job_bytes;
+pub mod link_spec;
 pub mod links;
 pub mod local_prover;
 pub mod nodes;
 pub mod prices;
-pub mod prove;
+pub mod statement;

@@ -35,8 +35,8 @@ use std::path::{Path, PathBuf};
 /// The check result for a tokenizer file that equals the published file, although the source's
 /// other tokenizer files should have modified it.
 const INCOMPLETE_TOKENIZER: &str = "NOT confirmed: it lacks the additions from the source's other \
-                                    tokenizer files, which earlier releases ignored; texts may \
-                                    get other token ids than in transformers";
+                                    tokenizer files; texts may get other token ids than in \
+                                    transformers";
 
 /// The outcome for one part of a registration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

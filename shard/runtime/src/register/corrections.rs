@@ -15,7 +15,7 @@ use obelysk_model::import::{ModelConfig, TextTokenizer, is_new_family, read_conf
 use std::path::{Path, PathBuf};
 
 /// The finding of `model check`, and the first part of a note, about a registration without them.
-pub(super) const UNCORRECTED: &str = "as in releases before 0.2.2, the registration lacks the source's \
+pub(super) const UNCORRECTED: &str = "the registration lacks the source's \
     suppressed tokens, its tokenizer's end token or the template of chat_template.json";
 
 /// The corrections that a float decoder needs.

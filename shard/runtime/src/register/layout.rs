@@ -18,7 +18,7 @@ use obelysk_protocol::verifier::groups::{self, Groups, GroupsError};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_shard::hiding::row_log_for_pads;
 use obelysk_shard::prover::group_tree::GroupTree;
-use obelysk_shard::registration::{Codewords, RegisterError, code_shape};
+use obelysk_shard::registration::{RegisterError, code_shape};
 use std::ops::RangeInclusive;
 use std::path::Path;
 
@@ -331,13 +331,13 @@ impl Layout {
 
     /// Returns the size of the files of committed weights. The descriptor must have all its layers.
     #[must_use]
-    pub fn committed_bytes(&self, codewords: Codewords) -> u64 {
+    pub fn committed_bytes(&self) -> u64 {
         let descriptor = &self.descriptor;
         match &self.commitments {
             Commitments::Groups(groups) => {
                 groups.count() as u64 * GroupTree::bytes(code_shape(descriptor).log_n())
             }
-            Commitments::Ungrouped(trees) => trees.committed_bytes(descriptor, codewords),
+            Commitments::Ungrouped(trees) => trees.committed_bytes(descriptor),
         }
     }
 }

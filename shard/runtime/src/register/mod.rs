@@ -74,7 +74,6 @@ use obelysk_model::{IntegerModel, StoredModel, WeightSource as _, store};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::transcript::{Digest, HashSuite as _, Poseidon252};
-use obelysk_shard::registration::Codewords;
 use quantising::QuantiseOutput;
 use std::path::{Path, PathBuf};
 
@@ -88,8 +87,6 @@ const DISK_NOTICE_BYTES: u64 = 64 << 20;
 pub(crate) struct CommitOptions {
     /// Id of the hash suite.
     pub(crate) suite: u8,
-    /// Whether the encoded weights are stored on disk or recomputed during proving.
-    pub(crate) codewords: Codewords,
     /// The level that every proof must reach. It does not change the committed weights.
     pub(crate) security: Security,
     pub(crate) hidden: bool,
@@ -99,7 +96,6 @@ impl CommitOptions {
     fn of(options: &RegisterOptions) -> Self {
         Self {
             suite: options.suite.id(),
-            codewords: options.codewords,
             security: options.security,
             hidden: options.hidden,
         }
@@ -117,12 +113,8 @@ impl CommitOptions {
     /// Returns a label that changes whenever these options could change the files of committed
     /// weights.
     fn label(self) -> String {
-        let max_stored_bytes = match self.codewords {
-            Codewords::UpTo(bytes) => bytes,
-            Codewords::Kept => u64::MAX,
-            Codewords::Recomputed => 0,
-        };
-        format!("suite {}, codewords up to {max_stored_bytes}", self.suite)
+        // Interrupted registrations have stored this text, and resume only if it is the same.
+        format!("suite {}, codewords up to 0", self.suite)
     }
 }
 
@@ -533,17 +525,12 @@ fn commit_integer_model(
     dest: &Path,
     checkpoint: Option<&Path>,
 ) -> Result<(), Error> {
-    let CommitOptions {
-        suite,
-        codewords,
-        hidden,
-        ..
-    } = commit_options;
+    let CommitOptions { suite, hidden, .. } = commit_options;
     let layout = layout.apply(dest)?;
     let model = &StoredModel::open(dest, 0)?;
     let manifest = file_digest(&dest.join(MANIFEST_FILE))?;
     let security = layout.blank_registration()?.security;
-    let needed = layout.committed_bytes(codewords);
+    let needed = layout.committed_bytes();
     check_disk(host, dest, "encoded weights", needed)?;
     commit_options.warn_if_slow(host, encoder, model.segments());
     let bar = host.bar(model.segments(), "committing weights");
@@ -564,7 +551,7 @@ fn commit_integer_model(
             hidden::register_with(encoder, model, groups, security, manifest, dest, &progress)?
         }
         Commitments::Groups(groups) => commit.run(suite, groups),
-        Commitments::Ungrouped(trees) => trees.commit(&commit, suite, codewords),
+        Commitments::Ungrouped(trees) => trees.commit(&commit, suite),
     };
     bar.finish();
     // This file is written last, because its presence marks the folder as complete.

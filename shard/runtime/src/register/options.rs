@@ -2,13 +2,11 @@
 
 use super::purpose::Purpose;
 use super::{Attention, Basis, Format, Precision, Security, TestText, Trees};
-use crate::Error;
-use crate::NodeSuite;
 use crate::error::RegistrationError;
 use crate::proving::device::DeviceChoice;
+use crate::{Error, NodeSuite};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
-use obelysk_shard::registration::Codewords;
 use serde::{Deserialize, Serialize};
 
 /// The hash function that proofs use.
@@ -71,7 +69,6 @@ pub struct RegisterOptions {
     purposes: u8,
     pub(crate) replace: bool,
     pub(crate) suite: Suite,
-    pub(crate) codewords: Codewords,
     pub(crate) weights: Option<Weights>,
     pub(crate) hidden: bool,
     pub(crate) accept_low_fidelity: bool,
@@ -112,8 +109,6 @@ pub(super) struct StoredOptions {
     trees: Option<Trees>,
     groups: Option<usize>,
     #[serde(skip)]
-    codewords: Codewords,
-    #[serde(skip)]
     hidden: bool,
     #[serde(skip)]
     row_log: Option<u8>,
@@ -129,7 +124,6 @@ impl Default for RegisterOptions {
             purposes: 0,
             replace: false,
             suite: Suite::Blake2s,
-            codewords: Codewords::default(),
             weights: None,
             hidden: false,
             accept_low_fidelity: false,
@@ -178,14 +172,6 @@ impl RegisterOptions {
     #[must_use]
     pub fn suite(mut self, suite: Suite) -> Self {
         self.suite = suite;
-        self
-    }
-
-    /// Sets whether the encoded weights are stored on disk or, by default, recomputed during
-    /// proving.
-    #[must_use]
-    pub fn codewords(mut self, codewords: Codewords) -> Self {
-        self.codewords = codewords;
         self
     }
 
@@ -284,8 +270,8 @@ impl RegisterOptions {
 
     /// Sets which segments share their Merkle trees. It is part of the model id. Without this
     /// option, a name that is already registered keeps its trees, as does a source that is a
-    /// registered model. Otherwise they are [`Trees::Groups`], except with the Poseidon252 suite or
-    /// stored codewords. Only a contract gains from other trees.
+    /// registered model. Otherwise they are [`Trees::Groups`], except with the Poseidon252 suite.
+    /// Only a contract gains from other trees.
     #[must_use]
     pub fn trees(mut self, trees: impl Into<Option<Trees>>) -> Self {
         self.trees = trees.into();

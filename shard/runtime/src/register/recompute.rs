@@ -5,10 +5,10 @@ use super::corrections::Corrections;
 use super::encoder::Encoder;
 use super::layout::has_chosen_rate;
 use super::{
-    Basis, CommitOptions, Format, Precision, QuantiseGoal, QuantiseRequest, Quantiser, Security,
-    TestText, check_disk_for_copy, commit_integer_model, copy_integer_model, write_registration,
+    Basis, CommitOptions, Format, LayoutRequest, Precision, QuantiseGoal, QuantiseRequest,
+    Quantiser, Security, TestText, Weights, check_disk_for_copy, commit_integer_model,
+    copy_integer_model, is_integer_model, slices, write_registration,
 };
-use super::{LayoutRequest, Weights, is_integer_model, slices};
 use crate::Error;
 use crate::host::Host;
 use crate::models::home::HomeFolder;
@@ -17,7 +17,6 @@ use crate::models::model_files::ModelFiles;
 use crate::models::model_folder::ModelFolder;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_shard::registration::Codewords;
 use std::path::Path;
 
 /// The registration recomputed from a source. Its weights have passed the bounds check.
@@ -41,7 +40,6 @@ pub fn recompute(
     let descriptor = &claimed.registered.descriptor;
     let commit_options = CommitOptions {
         suite: claimed.registered.suite(),
-        codewords: Codewords::Recomputed,
         // The level changes neither the descriptor nor the roots, which the caller compares.
         security: Security::default(),
         hidden: false,

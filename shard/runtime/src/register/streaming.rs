@@ -154,16 +154,13 @@ impl<'a> StreamingDriver<'a> {
         let plan = steps.plan();
         // Hidden weights are committed later, into files of about the default size.
         let hidden = plan.layout().int16().is_some_and(|d| d.hidden_weights);
-        let codewords = commit_options
-            .map(|commit_options| commit_options.codewords)
-            .or(hidden.then(Codewords::default));
+        let commits = commit_options.is_some() || hidden;
         let file_sizes = (0..plan.segments()).map(|segment| {
-            let weights = plan.segment_bytes(segment);
-            weights
-                + codewords.map_or(0, |codewords| {
-                    // An int16 weight takes two bytes, so `weights / 2` is the number of weights.
-                    committed_bytes_of(plan.layout(), codewords, (weights / 2) as usize)
-                })
+            let bytes = plan.segment_bytes(segment);
+            // An int16 weight takes two bytes.
+            let weights = (bytes / 2) as usize;
+            let committed = || committed_bytes_of(plan.layout(), Codewords::Recomputed, weights);
+            bytes + if commits { committed() } else { 0 }
         });
         let needed = file_sizes.sum::<u64>() + plan.record_bytes();
         check_disk(
@@ -422,7 +419,7 @@ impl<'a> StreamingDriver<'a> {
         // of overwriting it.
         let _ = std::fs::remove_file(oracle_path(dir, segment));
         self.host.release_memory();
-        let committer = Committer::new(commit_options.suite, dir, commit_options.codewords);
+        let committer = Committer::new(commit_options.suite, dir, Codewords::Recomputed);
         let root = committer.commit_weights_with(
             self.encoder,
             self.steps.plan().layout(),

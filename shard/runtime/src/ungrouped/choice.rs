@@ -6,7 +6,6 @@ use crate::models::defaults::LATEST;
 use crate::register::purpose::Purpose;
 use crate::register::{Format, Recipe, RegisterOptions, Suite, Trees};
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_shard::registration::Codewords;
 
 /// The trees that a registration gets.
 pub(crate) struct TreeChoice<'a> {
@@ -72,22 +71,14 @@ impl RegisterOptions {
 
     /// Returns the trees that these options lead to, given those of an `existing` registration.
     pub fn chosen_trees(&self, existing: Option<Trees>) -> Result<Trees, Error> {
-        // Only a segment's own file can hold its codewords.
-        let stores_codewords = self.codewords != Codewords::Recomputed;
         let requested = match (self.trees, self.group_count()) {
             (trees, None) => trees,
             (None | Some(Trees::Groups | Trees::Joint), Some(1)) => Some(Trees::Joint),
             (None | Some(Trees::Groups), Some(_)) => Some(Trees::Groups),
             (Some(_), Some(_)) => return Err(RegistrationError::GroupsWithOtherTrees.into()),
         };
-        let trees = requested
-            .or(stores_codewords.then_some(Trees::Separate))
-            .or(existing)
-            .unwrap_or_else(|| LATEST.recipe.trees_for(self.suite, self.hidden));
-        if trees != Trees::Separate && stores_codewords {
-            return Err(RegistrationError::JointCodewords.into());
-        }
-        Ok(trees)
+        let default = || LATEST.recipe.trees_for(self.suite, self.hidden);
+        Ok(requested.or(existing).unwrap_or_else(default))
     }
 
     /// Returns the trees to assume before the name is looked up, which may have shared ones.

@@ -22,12 +22,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
 impl UngroupedTrees {
     /// Commits the weights under the hash suite with this id.
-    pub(crate) fn commit(
-        self,
-        commit: &WeightCommit<'_>,
-        suite: u8,
-        codewords: Codewords,
-    ) -> Result<Registered, Error> {
+    pub(crate) fn commit(self, commit: &WeightCommit<'_>, suite: u8) -> Result<Registered, Error> {
         match (self, suite) {
             (Self::Joint, Poseidon252::ID) => commit_joint_tree::<Poseidon252>(commit),
             (Self::Joint, _) => commit_joint_tree::<Blake2s>(commit),
@@ -38,7 +33,6 @@ impl UngroupedTrees {
                 commit.security,
                 commit.manifest,
                 commit.dest,
-                codewords,
                 commit.progress,
             ),
         }
@@ -98,7 +92,7 @@ pub(crate) fn finish_separate_trees(
     let security = commit_options
         .security
         .parameters(&descriptor, commit_options.suite)?;
-    let registered = Committer::new(commit_options.suite, dest, commit_options.codewords)
+    let registered = Committer::new(commit_options.suite, dest, Codewords::Recomputed)
         .finish_with(encoder, descriptor, roots, manifest);
     spinner.finish();
     let mut registered = registered?;

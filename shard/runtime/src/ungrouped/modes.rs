@@ -2,6 +2,8 @@
 //! opening. A layer group has one opening in every mode.
 
 use crate::error::RequestError;
+use crate::proving::job_bytes::JobSpec;
+use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::Registered;
 use std::fmt;
@@ -63,6 +65,12 @@ impl fmt::Debug for JobMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
+}
+
+/// Returns the mode in which a statement is to be proved.
+pub(crate) fn of_spec(spec: &JobSpec) -> Result<Mode, VerifyError> {
+    let unknown = || VerifyError::Input(format!("there is no mode {}", spec.mode));
+    Mode::from_id(spec.mode).ok_or_else(unknown)
 }
 
 /// Estimates the size of a proof in [`JobMode::smallest_on_nodes`] from that in the default mode.

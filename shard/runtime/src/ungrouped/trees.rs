@@ -99,11 +99,13 @@ impl UngroupedTrees {
     }
 
     /// Returns the size of the files of committed weights.
-    pub(crate) fn committed_bytes(self, descriptor: &Descriptor, codewords: Codewords) -> u64 {
+    pub(crate) fn committed_bytes(self, descriptor: &Descriptor) -> u64 {
         match self {
             Self::Joint => registration::weight_tree_bytes(descriptor),
             Self::Separate => (0..segment_count(descriptor))
-                .map(|segment| registration::committed_bytes(descriptor, codewords, segment))
+                .map(|segment| {
+                    registration::committed_bytes(descriptor, Codewords::Recomputed, segment)
+                })
                 .sum(),
         }
     }

@@ -62,7 +62,7 @@ pub use {
     obelysk_protocol::circuit::PublicInput,
     obelysk_runtime::cluster::{remote::GenerateOn, submit::DetachedJob},
     obelysk_runtime::compression::CompressOptions,
-    obelysk_runtime::proving::{device::DeviceChoice, prove::PhaseTime},
+    obelysk_runtime::proving::{cost::PhaseTime, device::DeviceChoice},
     obelysk_runtime::register::limits::{ContractCost, Limits},
     obelysk_runtime::register::on_cluster::{ClusterRegisterOptions, PublishedModel},
     obelysk_runtime::register::{
@@ -70,7 +70,6 @@ pub use {
         Weights,
     },
     obelysk_runtime::register::{output_folder::Download, purpose::Purpose},
-    obelysk_shard::registration::Codewords,
     prover::{
         Cluster, CompressedProof, FetchedProof, Inference, Job, JobId, Parent, Proof, ProveOptions,
         Prover, Request,

@@ -6,20 +6,20 @@ use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
 /// Whether this is a control character, a line separator or a bidirectional control.
-pub fn controls_display(character: char) -> bool {
+pub(crate) fn controls_display(character: char) -> bool {
     character.is_control()
         || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Escapes a text that must stay on one line.
-pub fn one_line(text: impl Display) -> String {
+pub(crate) fn one_line(text: impl Display) -> String {
     replace(&text.to_string(), |character| {
         character.escape_default().to_string()
     })
 }
 
 /// Escapes a text, except for its newlines and tabs.
-pub fn lines(text: impl Display) -> String {
+pub(crate) fn lines(text: impl Display) -> String {
     replace(&text.to_string(), |character| match character {
         '\n' | '\t' => character.to_string(),
         _ => character.escape_default().to_string(),
@@ -27,7 +27,7 @@ pub fn lines(text: impl Display) -> String {
 }
 
 /// Escapes compact JSON, without changing its value.
-pub fn json(text: &str) -> String {
+pub(crate) fn json(text: &str) -> String {
     replace(text, |character| format!("\\u{:04x}", u32::from(character)))
 }
 
@@ -44,7 +44,7 @@ fn replace(text: &str, replacement: fn(char) -> String) -> String {
 }
 
 /// Formats the fields of a log event on one line.
-pub struct EscapedFields;
+pub(crate) struct EscapedFields;
 
 impl<'w> FormatFields<'w> for EscapedFields {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {

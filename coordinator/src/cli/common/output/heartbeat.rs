@@ -10,7 +10,7 @@ use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Log target of the progress lines when logs are written as JSON.
-pub const LOG_TARGET: &str = "obelysk::progress";
+pub(crate) const LOG_TARGET: &str = "obelysk::progress";
 /// Silence after which a progress line is printed. It leaves a margin for a busy machine.
 const MAX_SILENCE: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -86,7 +86,7 @@ fn describe(bar: &ProgressBar) -> String {
 
 /// Starts printing progress lines, until the process exits. With `as_log`, they are log events, so
 /// that a stream of JSON log lines stays JSON.
-pub fn start(as_log: bool) {
+pub(crate) fn start(as_log: bool) {
     note_output();
     let report = move || {
         loop {
@@ -119,10 +119,10 @@ pub(super) fn note_output() {
 /// Suppresses progress lines until it is dropped.
 #[derive(Debug)]
 #[must_use]
-pub struct Pause(());
+pub(crate) struct Pause(());
 
 /// Suppresses progress lines while the command is not working, but waiting for input or requests.
-pub fn pause() -> Pause {
+pub(crate) fn pause() -> Pause {
     state().pauses += 1;
     Pause(())
 }

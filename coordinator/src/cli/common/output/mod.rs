@@ -4,13 +4,13 @@
 //!
 //! Everything that is printed passes through [`escape`], so styles are given apart from texts.
 
-pub mod escape;
-pub mod heartbeat;
-pub mod table;
+pub(crate) mod escape;
+pub(crate) mod heartbeat;
+pub(crate) mod table;
 
 use console::{Style, style};
 use indicatif::{ProgressBar, ProgressStyle};
-pub use obelysk_runtime::host::format_bytes as format_size;
+pub(crate) use obelysk_runtime::host::format_bytes as format_size;
 use serde::Serialize;
 use serde_json::Value;
 use std::io::{IsTerminal as _, Write as _};
@@ -19,7 +19,7 @@ use std::time::Duration;
 
 /// Captures the result and progress of a command that runs as a step of another command.
 #[derive(Debug, Default)]
-pub struct StepOutput {
+pub(crate) struct StepOutput {
     result: Mutex<Value>,
     bar: Mutex<Option<ProgressBar>>,
     /// The human-readable lines that were held back instead of printed.
@@ -28,18 +28,18 @@ pub struct StepOutput {
 
 impl StepOutput {
     /// Takes the latest result, in its `--json` form. Returns null if there is none.
-    pub fn take(&self) -> Value {
+    pub(crate) fn take(&self) -> Value {
         std::mem::take(&mut *self.result.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Takes the human-readable lines that were held back.
-    pub fn take_lines(&self) -> Vec<String> {
+    pub(crate) fn take_lines(&self) -> Vec<String> {
         std::mem::take(&mut *self.lines.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Returns the current progress bar's percentage and, once it can be estimated, the seconds
     /// remaining.
-    pub fn progress(&self) -> Option<(u8, Option<u64>)> {
+    pub(crate) fn progress(&self) -> Option<(u8, Option<u64>)> {
         let bar = self
             .bar
             .lock()
@@ -61,7 +61,7 @@ impl StepOutput {
 
 /// The output handle through which a command prints.
 #[derive(Clone, Debug)]
-pub struct Out {
+pub(crate) struct Out {
     /// Whether results are printed as JSON.
     pub json: bool,
     /// Whether the user asked for details with `--verbose`.
@@ -76,7 +76,7 @@ pub struct Out {
 
 impl Out {
     /// Creates a handle that prints JSON if `json` is set, and human-readable text otherwise.
-    pub const fn new(json: bool) -> Self {
+    pub(crate) const fn new(json: bool) -> Self {
         Self {
             json,
             verbose: false,
@@ -87,7 +87,7 @@ impl Out {
     }
 
     /// Creates a handle that prints only errors and notes, for background work in a server.
-    pub const fn silent() -> Self {
+    pub(crate) const fn silent() -> Self {
         Self {
             json: true,
             verbose: false,
@@ -98,7 +98,7 @@ impl Out {
     }
 
     /// Sets whether details are printed.
-    pub const fn with_verbose(mut self, verbose: bool) -> Self {
+    pub(crate) const fn with_verbose(mut self, verbose: bool) -> Self {
         self.verbose = verbose;
         self
     }
@@ -106,7 +106,7 @@ impl Out {
     /// Creates a handle for a step of this command, which passes its result on through `capture`.
     /// The step's human-readable text is printed if `show_text` is set, and otherwise held back in
     /// `capture`.
-    pub const fn for_step(&self, capture: Arc<StepOutput>, show_text: bool) -> Self {
+    pub(crate) const fn for_step(&self, capture: Arc<StepOutput>, show_text: bool) -> Self {
         Self {
             json: self.json,
             verbose: self.verbose,
@@ -117,7 +117,7 @@ impl Out {
     }
 
     /// Returns whether the user asked for details, such as token ids and phase timings.
-    pub const fn verbose(&self) -> bool {
+    pub(crate) const fn verbose(&self) -> bool {
         self.verbose
     }
 
@@ -138,17 +138,17 @@ impl Out {
 
     /// Prints human-readable text, except with `--json`. It may have several lines, so a value
     /// from somebody else belongs in [`Self::field`] or [`Self::row`].
-    pub fn line(&self, text: impl std::fmt::Display) {
+    pub(crate) fn line(&self, text: impl std::fmt::Display) {
         self.write_line(escape::lines(text));
     }
 
     /// Prints exactly one line, except with `--json`.
-    pub fn row(&self, text: impl std::fmt::Display) {
+    pub(crate) fn row(&self, text: impl std::fmt::Display) {
         self.write_line(escape::one_line(text));
     }
 
     /// Prints one line that begins with a styled text, except with `--json`.
-    pub fn styled(
+    pub(crate) fn styled(
         &self,
         style: &Style,
         start: impl std::fmt::Display,
@@ -162,7 +162,7 @@ impl Out {
     }
 
     /// Prints a verdict in green or red, followed by `rest`, except with `--json`.
-    pub fn verdict(&self, passed: bool, verdict: &str, rest: impl std::fmt::Display) {
+    pub(crate) fn verdict(&self, passed: bool, verdict: &str, rest: impl std::fmt::Display) {
         let bold = Style::new().bold();
         self.styled(
             &if passed { bold.green() } else { bold.red() },
@@ -172,7 +172,7 @@ impl Out {
     }
 
     /// Prints a warning that belongs to the result, except with `--json`.
-    pub fn warning(&self, text: &str) {
+    pub(crate) fn warning(&self, text: &str) {
         self.styled(
             &Style::new().yellow(),
             format_args!("{:<16} {text}", "warning"),
@@ -181,7 +181,7 @@ impl Out {
     }
 
     /// Prints the lines that a step held back.
-    pub fn replay(&self, capture: &StepOutput) {
+    pub(crate) fn replay(&self, capture: &StepOutput) {
         capture
             .take_lines()
             .into_iter()
@@ -209,7 +209,7 @@ impl Out {
     }
 
     /// Prints a labelled value, except with `--json`.
-    pub fn field(&self, name: &str, value: impl std::fmt::Display) {
+    pub(crate) fn field(&self, name: &str, value: impl std::fmt::Display) {
         self.styled(
             &Style::new().dim(),
             format_args!("{name:<16}"),
@@ -218,13 +218,13 @@ impl Out {
     }
 
     /// Prints a heading, except with `--json`.
-    pub fn heading(&self, text: &str) {
+    pub(crate) fn heading(&self, text: &str) {
         self.write_line(style(escape::lines(text)).bold().to_string());
     }
 
     /// Prints the result as JSON if `--json` is set. For a step of another command, it stores the
     /// result for the caller instead.
-    pub fn json(&self, value: &impl Serialize) {
+    pub(crate) fn json(&self, value: &impl Serialize) {
         if let Some(capture) = &self.capture {
             *capture
                 .result
@@ -241,7 +241,7 @@ impl Out {
     }
 
     /// Prints an error on stderr.
-    pub fn error(&self, text: &str) {
+    pub(crate) fn error(&self, text: &str) {
         let text = escape::lines(text);
         let _ = writeln!(
             std::io::stderr(),
@@ -251,12 +251,12 @@ impl Out {
     }
 
     /// Prints a note on stderr.
-    pub fn note(&self, text: &str) {
+    pub(crate) fn note(&self, text: &str) {
         Self::labelled("note:", text);
     }
 
     /// Prints a warning on stderr, for a command whose stdout is only its result.
-    pub fn warn_on_stderr(&self, text: &str) {
+    pub(crate) fn warn_on_stderr(&self, text: &str) {
         Self::labelled("warning:", text);
     }
 
@@ -272,7 +272,7 @@ impl Out {
 
     /// Starts a progress bar of known length with a time estimate. It is drawn only if stderr is a
     /// terminal.
-    pub fn bar(&self, len: usize, label: &'static str) -> ProgressBar {
+    pub(crate) fn bar(&self, len: usize, label: &'static str) -> ProgressBar {
         let bar = self
             .attach_bar(ProgressBar::new(len as u64))
             .with_message(label);
@@ -286,7 +286,7 @@ impl Out {
 
     /// Starts a progress bar that counts bytes, with a time estimate. It is drawn only if stderr is
     /// a terminal.
-    pub fn byte_bar(&self, label: String) -> ProgressBar {
+    pub(crate) fn byte_bar(&self, label: String) -> ProgressBar {
         let bar = self
             .attach_bar(ProgressBar::new(0))
             .with_prefix(escape::one_line(label));
@@ -300,7 +300,7 @@ impl Out {
     }
 
     /// Starts a spinner for work of unknown length.
-    pub fn spinner(&self, label: impl Into<String>) -> ProgressBar {
+    pub(crate) fn spinner(&self, label: impl Into<String>) -> ProgressBar {
         let bar = self
             .attach_bar(ProgressBar::new_spinner())
             .with_message(escape::one_line(label.into()));
@@ -314,11 +314,11 @@ impl Out {
 }
 
 /// Formats bytes as lowercase hexadecimal.
-pub fn hex(digest: &[u8]) -> String {
+pub(crate) fn hex(digest: &[u8]) -> String {
     hex::encode(digest)
 }
 
 /// Formats a count with its noun, as in "1 job" and "2 jobs".
-pub fn plural(count: usize, noun: &str) -> String {
+pub(crate) fn plural(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

@@ -4,7 +4,7 @@ use super::{Out, escape};
 use console::{Alignment, measure_text_width, pad_str};
 
 /// Prints the header and the rows, which have one cell for each of its columns.
-pub fn print(out: &Out, header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
+pub(crate) fn print(out: &Out, header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
     let mut table: Vec<Vec<String>> = vec![header.iter().map(escape::one_line).collect()];
     for row in rows {
         table.push(row.iter().map(escape::one_line).collect());

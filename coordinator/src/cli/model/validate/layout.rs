@@ -28,7 +28,7 @@ const TREE_BYTES_PER_LEAF: u64 = 160;
 
 /// The layout that the estimates assume.
 #[derive(Debug, Serialize)]
-pub struct LayoutSummary {
+pub(crate) struct LayoutSummary {
     pub trees: &'static str,
     /// The number of layer groups, if the model has any.
     pub groups: Option<usize>,
@@ -37,7 +37,7 @@ pub struct LayoutSummary {
 }
 
 /// The files that hold a registration's trees of weights.
-pub struct TreeFiles {
+pub(crate) struct TreeFiles {
     /// The number of layer groups, each of which has a file.
     pub groups: Option<usize>,
     /// Their total size, unless each segment has a file, which the estimates assume already.
@@ -56,7 +56,7 @@ impl TreeFiles {
 
 /// Returns the registration in `folder`, or else a blank one with the layout that `model register`
 /// would give the model there, or the preset if there is no folder.
-pub fn registration(
+pub(crate) fn registration(
     folder: &Path,
     preset: Option<&Preset>,
     tokens: usize,
@@ -81,12 +81,12 @@ pub fn registration(
 }
 
 /// Adds fine attention to the options if a text of this length needs it.
-pub fn options_for_length(options: RegisterOptions, tokens: usize) -> RegisterOptions {
+pub(crate) fn options_for_length(options: RegisterOptions, tokens: usize) -> RegisterOptions {
     options.attention((tokens > MAX_LONG_TOKENS).then_some(Attention::Fine))
 }
 
 /// Returns the outline of a float model with all its layers.
-pub fn whole_outline(config: &ModelConfig, recipe: Recipe) -> Result<Descriptor, Failure> {
+pub(crate) fn whole_outline(config: &ModelConfig, recipe: Recipe) -> Result<Descriptor, Failure> {
     Ok(with_all_layers(
         validate::default_outline(config)?,
         config,
@@ -96,7 +96,7 @@ pub fn whole_outline(config: &ModelConfig, recipe: Recipe) -> Result<Descriptor,
 
 /// Replaces the memory and disk space of separate trees in `estimate` and `costs` by those of
 /// `model`. The times stay.
-pub fn apply(
+pub(crate) fn apply(
     model: &Registered,
     size: ProofSize,
     estimate: &mut ResourceEstimate,

@@ -1,9 +1,9 @@
 //! `obelysk model validate`: checks that a model is complete and can be proved, and estimates the
 //! resources that this needs. It never downloads a preset or an `hf:` model.
 
-pub mod layout;
+pub(crate) mod layout;
 mod sample;
-pub mod steps;
+pub(crate) mod steps;
 mod timing;
 
 use super::register::{self, LocalSource};
@@ -38,7 +38,7 @@ const BYTES_PER_FLOAT_PARAMETER: u64 = 2;
 /// Arguments of `model validate`.
 #[derive(Debug, Args)]
 #[command(mut_arg("base", |base| base.conflicts_with("preset")))]
-pub struct ValidateArgs {
+pub(crate) struct ValidateArgs {
     /// The model to check.
     #[command(flatten)]
     from: SourceArgs,
@@ -73,7 +73,7 @@ fn parse_rate(text: &str) -> Result<f64, String> {
 }
 
 /// Runs `model validate`. A failed check gives the exit code for a rejection.
-pub fn run(out: &Out, home: &Home, args: ValidateArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: ValidateArgs) -> Result<(), Failure> {
     let ValidateArgs {
         from: source_args,
         base,

@@ -28,7 +28,7 @@ const TOKENS: u32 = 256;
 const SEED: u64 = 1;
 
 /// Returns the CPU time of the proof, which is a few seconds.
-pub fn measure_core_seconds(out: &Out) -> Result<f64, Failure> {
+pub(crate) fn measure_core_seconds(out: &Out) -> Result<f64, Failure> {
     let folder = tempfile::tempdir()?;
     let source = RandomModel::int16(&SHAPE, SEED).with_context(TOKENS + 1);
     store::save(&source, folder.path())?;

@@ -11,7 +11,7 @@ use std::iter::Sum;
 
 /// The options that ask for estimates of continued proofs.
 #[derive(Debug, Args)]
-pub struct StepArgs {
+pub(crate) struct StepArgs {
     /// Also estimate a continued proof, which inherits this many of the prompt's tokens from an
     /// earlier proof.
     #[arg(long, value_name = "TOKENS")]
@@ -27,7 +27,7 @@ pub struct StepArgs {
 
 impl StepArgs {
     /// Returns the run that starts with this text, if one was asked for.
-    pub fn run(&self, sequence: Sequence) -> Result<Option<Run>, RunError> {
+    pub(crate) fn run(&self, sequence: Sequence) -> Result<Option<Run>, RunError> {
         if self.inherited_tokens.is_none() && self.steps.is_none() {
             return Ok(None);
         }
@@ -42,7 +42,7 @@ impl StepArgs {
 
 /// The time of proving in both ways.
 #[derive(Clone, Copy, Serialize)]
-pub struct ProvingTimes<T> {
+pub(crate) struct ProvingTimes<T> {
     pub continued: T,
     /// `None` if the history is too long for one proof of the model.
     pub whole_history: Option<T>,
@@ -50,7 +50,7 @@ pub struct ProvingTimes<T> {
 
 /// The estimates for one step.
 #[derive(Serialize)]
-pub struct StepReport<T> {
+pub(crate) struct StepReport<T> {
     tokens: usize,
     inherited_tokens: usize,
     links: usize,
@@ -59,7 +59,7 @@ pub struct StepReport<T> {
 }
 
 impl<T> StepReport<T> {
-    pub fn new(step: Step, links: usize, times: ProvingTimes<T>) -> Self {
+    pub(crate) fn new(step: Step, links: usize, times: ProvingTimes<T>) -> Self {
         Self {
             tokens: step.tokens(),
             inherited_tokens: step.inherited_tokens,
@@ -71,7 +71,7 @@ impl<T> StepReport<T> {
 
 /// The estimates for a run.
 #[derive(Serialize)]
-pub struct RunReport<T> {
+pub(crate) struct RunReport<T> {
     steps: Vec<StepReport<T>>,
     #[serde(flatten)]
     pub total: ProvingTimes<T>,
@@ -80,7 +80,7 @@ pub struct RunReport<T> {
 }
 
 impl<T: Copy + Sum> RunReport<T> {
-    pub fn new(model: &Registered, run: &Run, steps: Vec<StepReport<T>>) -> Self {
+    pub(crate) fn new(model: &Registered, run: &Run, steps: Vec<StepReport<T>>) -> Self {
         let decoder = model.descriptor.int16();
         Self {
             total: ProvingTimes {
@@ -93,7 +93,7 @@ impl<T: Copy + Sum> RunReport<T> {
     }
 
     /// Prints the first step, the last one and the sum.
-    pub fn print(&self, out: &Out, format_time: fn(T) -> String) {
+    pub(crate) fn print(&self, out: &Out, format_time: fn(T) -> String) {
         let count = self.steps.len();
         for (step, number) in self.steps.iter().zip(1..) {
             if number == 1 || number == count || out.verbose() {
@@ -118,7 +118,7 @@ impl<T: Copy + Sum> RunReport<T> {
 }
 
 impl<T: Copy> ProvingTimes<T> {
-    pub fn describe(self, format_time: fn(T) -> String) -> String {
+    pub(crate) fn describe(self, format_time: fn(T) -> String) -> String {
         let whole_history = self.whole_history.map(format_time);
         format!(
             "{} continued; {} with the whole history",

@@ -13,7 +13,7 @@ use std::path::Path;
 
 /// The basis of the estimated times.
 #[derive(Serialize)]
-pub struct Timing {
+pub(crate) struct Timing {
     pub cpu: &'static str,
     /// The factor by which the library's times were multiplied.
     slowdown: f64,
@@ -24,7 +24,7 @@ pub struct Timing {
 }
 
 impl Timing {
-    pub fn new(sample_core_seconds: Option<f64>) -> Self {
+    pub(crate) fn new(sample_core_seconds: Option<f64>) -> Self {
         Self {
             cpu: sample_core_seconds.map_or(PRICES.cpu.as_str(), |_| "this machine"),
             slowdown: PRICES.slowdown * scale(sample_core_seconds),
@@ -33,19 +33,19 @@ impl Timing {
         }
     }
 
-    pub const fn is_measured(&self) -> bool {
+    pub(crate) const fn is_measured(&self) -> bool {
         self.sample_core_seconds.is_some()
     }
 
     /// Counts the next proof of the model in `folder`. Nothing is counted if the registration
     /// allows no proof of this length.
-    pub fn count(&mut self, model: &Registered, folder: &Path, size: ProofSize) {
+    pub(crate) fn count(&mut self, model: &Registered, folder: &Path, size: ProofSize) {
         let input = size.blank_input(&model.descriptor);
         self.operations = OperationCounts::of_proof(model, &input, caches(model, folder)).ok();
     }
 
     /// Returns the core-seconds of proving each step of a run.
-    pub fn price_run(
+    pub(crate) fn price_run(
         &self,
         model: &Registered,
         folder: &Path,
@@ -72,7 +72,12 @@ impl Timing {
     }
 
     /// Replaces the library's times. If the user gave a rate, it alone sets the time of proving.
-    pub fn apply(&self, estimate: &mut ResourceEstimate, costs: &mut Costs, is_rate_given: bool) {
+    pub(crate) fn apply(
+        &self,
+        estimate: &mut ResourceEstimate,
+        costs: &mut Costs,
+        is_rate_given: bool,
+    ) {
         let tasks = [&mut costs.register, &mut costs.prove];
         for cost in tasks.into_iter().chain(&mut costs.generate) {
             cost.core_seconds *= self.slowdown;

@@ -2,7 +2,7 @@
 
 /// The reason why a whole batch file cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum FileError {
+pub(crate) enum FileError {
     /// The file is blank, or has only a header.
     #[error("the file has no requests")]
     Empty,
@@ -45,7 +45,7 @@ pub enum FileError {
 /// The reason why one line of a batch is not a request. Causes are kept as text, so that lines can
 /// be compared.
 #[derive(Debug, PartialEq, thiserror::Error)]
-pub enum LineError {
+pub(crate) enum LineError {
     /// The line does not parse, for this reason.
     #[error("not JSON, although the file is in JSON format ({0})")]
     NotJson(String),

@@ -8,7 +8,7 @@ use std::fmt;
 
 /// The options for a batch's invalid lines.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
-pub struct InvalidLineArgs {
+pub(crate) struct InvalidLineArgs {
     /// Report the invalid lines of a batch, and process the others.
     #[arg(long, requires = "batch", overrides_with = "strict")]
     pub skip_invalid: bool,
@@ -19,7 +19,7 @@ pub struct InvalidLineArgs {
 
 /// What the numbers of a batch's requests count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Numbering {
+pub(crate) enum Numbering {
     /// The lines of the file.
     #[default]
     Lines,
@@ -29,7 +29,7 @@ pub enum Numbering {
 
 /// A request of a batch file that cannot be used.
 #[derive(Clone, Debug, Serialize)]
-pub struct InvalidLine {
+pub(crate) struct InvalidLine {
     /// The request's number, from 1.
     pub line: usize,
     /// What that number counts.
@@ -41,7 +41,7 @@ pub struct InvalidLine {
 
 impl Numbering {
     /// Describes the request with this number, which cannot be used.
-    pub fn invalid(self, line: usize, reason: impl ToString) -> InvalidLine {
+    pub(crate) fn invalid(self, line: usize, reason: impl ToString) -> InvalidLine {
         InvalidLine {
             line,
             numbering: self,
@@ -65,7 +65,12 @@ impl InvalidLineArgs {
     ///
     /// # Errors
     /// There is one that must not be skipped, or no request is `usable`.
-    pub fn report(self, out: &Out, invalid: &[InvalidLine], usable: usize) -> Result<(), Failure> {
+    pub(crate) fn report(
+        self,
+        out: &Out,
+        invalid: &[InvalidLine],
+        usable: usize,
+    ) -> Result<(), Failure> {
         let suffix = if self.skip_invalid { "; skipped" } else { "" };
         for line in invalid {
             out.note(&format!("{line}{suffix}"));

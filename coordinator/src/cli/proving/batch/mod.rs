@@ -13,7 +13,7 @@ use crate::cli::common::exit::Failure;
 use crate::cli::common::home::read_bounded_text;
 use crate::cli::common::output::Out;
 use error::{FileError, LineError};
-pub use invalid::{InvalidLine, InvalidLineArgs, Numbering};
+pub(crate) use invalid::{InvalidLine, InvalidLineArgs, Numbering};
 use obelysk_endpoint::messages::{self, Roles};
 use obelysk_model::chat::Message;
 use obelysk_response::reply::changes_answer;
@@ -27,7 +27,7 @@ use table::Header;
 const MAX_BYTES: u64 = 16 << 20;
 /// Maximum number of requests in a batch that is not proved. All results stay in memory until they
 /// are printed.
-pub const MAX_REQUESTS: usize = 100_000;
+pub(crate) const MAX_REQUESTS: usize = 100_000;
 /// A request has exactly one of these keys.
 const INPUT_KEYS: [&str; 3] = ["prompt", "ids", "messages"];
 /// Names of the limit on generated tokens. As in `serve`, the first takes precedence.
@@ -65,7 +65,7 @@ impl Extension {
 
 /// The prompt of a request.
 #[derive(Clone, Debug, PartialEq)]
-pub enum RequestInput {
+pub(crate) enum RequestInput {
     /// Plain text.
     Text(String),
     /// Token ids.
@@ -76,7 +76,7 @@ pub enum RequestInput {
 
 /// A completion that is given instead of generated.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Continuation {
+pub(crate) enum Continuation {
     /// Token ids.
     Ids(Vec<u32>),
     /// A text, which is tokenised after its prompt.
@@ -85,7 +85,7 @@ pub enum Continuation {
 
 /// One request from a batch file.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Request {
+pub(crate) struct Request {
     /// The prompt.
     pub input: RequestInput,
     /// Maximum number of tokens to generate, if the request sets its own limit.
@@ -96,7 +96,7 @@ pub struct Request {
 
 /// An unknown key or column that was ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct IgnoredKey {
+pub(crate) struct IgnoredKey {
     /// The key.
     pub key: String,
     /// Number of lines that contain the key.
@@ -105,7 +105,7 @@ pub struct IgnoredKey {
 
 /// The requests of a batch file.
 #[derive(Debug, Default, PartialEq)]
-pub struct Batch {
+pub(crate) struct Batch {
     /// Each request or its error, with its number, counted from 1.
     pub requests: Vec<(usize, Result<Request, LineError>)>,
     /// What those numbers count.
@@ -136,7 +136,7 @@ struct Rows {
 ///
 /// # Errors
 /// Fails if the file cannot be read or is not text, or with a [`FileError`].
-pub fn read(out: &Out, path: &Path, max_requests: usize) -> Result<Batch, Failure> {
+pub(crate) fn read(out: &Out, path: &Path, max_requests: usize) -> Result<Batch, Failure> {
     let batch = parse(&read_text(path)?, Extension::of(path), max_requests)
         .map_err(|reason| Failure::input(format!("{}: {reason}", path.display())))?;
     if batch.lacks_header {
@@ -157,7 +157,7 @@ pub fn read(out: &Out, path: &Path, max_requests: usize) -> Result<Batch, Failur
 ///
 /// # Errors
 /// Fails if the file cannot be read, is too large or is not text.
-pub fn read_text(path: &Path) -> Result<String, Failure> {
+pub(crate) fn read_text(path: &Path) -> Result<String, Failure> {
     Ok(normalise(&read_bounded_text(path, MAX_BYTES)?))
 }
 

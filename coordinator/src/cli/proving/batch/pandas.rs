@@ -7,7 +7,11 @@ use serde_json::{Map, Value};
 
 /// Returns at most `limit` rows of a data frame or series, in file order. `object` is the parsed
 /// form of `text`. Returns `None` if it is a single request.
-pub fn parse_rows(text: &str, object: &Map<String, Value>, limit: usize) -> Option<Vec<Value>> {
+pub(crate) fn parse_rows(
+    text: &str,
+    object: &Map<String, Value>,
+    limit: usize,
+) -> Option<Vec<Value>> {
     if let Some((_, inputs)) = object.iter().find(|(key, _)| is_input_key(key)) {
         return match inputs {
             Value::Object(_) => parse_columns_layout(text, limit),

@@ -17,7 +17,7 @@ const MAX_HEADER_LINE: usize = 20;
 const PROMPT_COLUMN: &str = "prompt";
 
 /// A table's header row.
-pub struct Header {
+pub(crate) struct Header {
     /// Line number, counted from 1; 0 if the table has no header.
     line: usize,
     /// Byte offset at which the data rows begin.
@@ -33,7 +33,7 @@ impl Header {
     ///
     /// # Errors
     /// Text precedes that line. It may be a title, but also the real header and its rows.
-    pub fn find(text: &str, is_named_table: bool) -> Result<Option<Self>, FileError> {
+    pub(crate) fn find(text: &str, is_named_table: bool) -> Result<Option<Self>, FileError> {
         let mut end = 0;
         let mut first_line = None;
         for (index, line) in text.split_inclusive('\n').enumerate().take(MAX_HEADER_LINE) {
@@ -78,7 +78,7 @@ impl Header {
     ///
     /// # Errors
     /// Fails if the header has a duplicate column.
-    pub fn parse_rows(&self, text: &str, limit: usize) -> Result<Rows, FileError> {
+    pub(crate) fn parse_rows(&self, text: &str, limit: usize) -> Result<Rows, FileError> {
         if let Some(name) = LIMIT_KEYS.iter().chain([&PROMPT_COLUMN]).find(|name| {
             self.cells
                 .iter()
@@ -174,7 +174,7 @@ impl Header {
 ///
 /// # Errors
 /// Fails if the table has several columns, because any of them could hold the prompts.
-pub fn parse_single_column(text: &str, limit: usize) -> Result<Rows, FileError> {
+pub(crate) fn parse_single_column(text: &str, limit: usize) -> Result<Rows, FileError> {
     if DELIMITERS
         .into_iter()
         .any(|delimiter| has_columns(text, delimiter, limit))

@@ -7,8 +7,8 @@
 mod questions;
 mod results;
 
-pub use questions::{Questions, ScoredText};
-pub use results::Results;
+pub(crate) use questions::{Questions, ScoredText};
+pub(crate) use results::Results;
 
 use super::verify::{self, MAX_PROOF_BYTES};
 use crate::cli::args::VerifyArgs;
@@ -29,7 +29,7 @@ fn proof_path(folder: &Path, number: usize) -> PathBuf {
 
 /// Writes the proofs that `folder` lacks, each of at most `max_tokens` unless one text is longer.
 /// Those of an earlier run are verified and kept.
-pub fn complete(
+pub(crate) fn complete(
     out: &Out,
     model: &Model,
     questions: &mut Questions<'_>,
@@ -73,7 +73,12 @@ pub fn complete(
 }
 
 /// Runs `verify --batch` on a folder of proofs, or on a single proof.
-pub fn verify(out: &Out, home: &Home, args: &VerifyArgs, batch: &Path) -> Result<(), Failure> {
+pub(crate) fn verify(
+    out: &Out,
+    home: &Home,
+    args: &VerifyArgs,
+    batch: &Path,
+) -> Result<(), Failure> {
     if !args.earlier_proofs().is_empty() {
         return Err(Failure::input(
             "--batch takes one proof or one folder: give the folder that `score` wrote",

@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::path::Path;
 
 /// One sequence to score.
-pub struct ScoredText {
+pub(crate) struct ScoredText {
     /// The line number of its question.
     pub line: usize,
     prompt: Prompt,
@@ -24,7 +24,7 @@ pub struct ScoredText {
 impl ScoredText {
     /// Takes a line's continuation, or else its own text after the first token, which has nothing
     /// before it to be predicted from.
-    pub fn new(line: PromptLine) -> Result<Self, Failure> {
+    pub(crate) fn new(line: PromptLine) -> Result<Self, Failure> {
         let mut prompt = line.prompt;
         let completion = line.completion.unwrap_or_else(|| prompt.ids.split_off(1));
         if completion.is_empty() {
@@ -42,13 +42,13 @@ impl ScoredText {
     }
 
     /// Returns its prompt and completion.
-    pub fn given(&self) -> GivenCompletion {
+    pub(crate) fn given(&self) -> GivenCompletion {
         GivenCompletion::new(self.prompt.ids.clone(), self.completion.clone())
     }
 }
 
 /// The queue of texts that are not scored yet.
-pub struct Questions<'a> {
+pub(crate) struct Questions<'a> {
     model: &'a ModelFolder,
     /// Questions in token ids need no tokenizer.
     encoder: Result<PromptEncoder<'a>, String>,
@@ -61,7 +61,7 @@ pub struct Questions<'a> {
 
 impl<'a> Questions<'a> {
     /// Reads a batch file and checks every line, so that a long run cannot fail on a late one.
-    pub fn read(
+    pub(crate) fn read(
         out: &Out,
         model: &'a ModelFolder,
         files: &'a ModelFiles,
@@ -100,17 +100,17 @@ impl<'a> Questions<'a> {
     }
 
     /// Returns a warning if a chat template was used that the model id does not cover.
-    pub fn template_warning(&self) -> Option<&'static str> {
+    pub(crate) fn template_warning(&self) -> Option<&'static str> {
         self.encoder().ok()?.template_warning()
     }
 
     /// Returns the number of texts in the queue.
-    pub const fn remaining(&self) -> usize {
+    pub(crate) const fn remaining(&self) -> usize {
         self.remaining
     }
 
     /// Returns the first texts, as many as fit one proof and `max_tokens`, but at least one.
-    pub fn next_proof(&mut self, max_tokens: usize) -> Result<&[ScoredText], Failure> {
+    pub(crate) fn next_proof(&mut self, max_tokens: usize) -> Result<&[ScoredText], Failure> {
         let mut count = 0;
         while count < MAX_SEQUENCES && self.fill(count + 1)? {
             let prompts = self.tokenised.range(..=count).map(|text| &text.prompt);
@@ -125,13 +125,13 @@ impl<'a> Questions<'a> {
     }
 
     /// Removes the first text.
-    pub fn pop(&mut self) -> Result<Option<ScoredText>, Failure> {
+    pub(crate) fn pop(&mut self) -> Result<Option<ScoredText>, Failure> {
         self.remaining -= usize::from(self.fill(1)?);
         Ok(self.tokenised.pop_front())
     }
 
     /// Whether texts of the question on this line remain, once one has been removed.
-    pub fn has_more_of(&self, line: usize) -> bool {
+    pub(crate) fn has_more_of(&self, line: usize) -> bool {
         self.tokenised.front().is_some_and(|text| text.line == line)
     }
 

@@ -26,7 +26,7 @@ struct QuestionResult {
 
 /// The results of the proofs so far.
 #[derive(Default, Serialize)]
-pub struct Results {
+pub(crate) struct Results {
     model_id: String,
     /// The number of proofs.
     pub proofs: usize,
@@ -58,7 +58,7 @@ impl Results {
     ///
     /// # Errors
     /// [`Code::Rejected`] if it does not.
-    pub fn add(
+    pub(crate) fn add(
         &mut self,
         verifier: &Verifier<'_>,
         proof: &[u8],
@@ -131,7 +131,7 @@ impl Results {
     }
 
     /// Prints a line for each question, and the totals. The JSON also has the command's `own_keys`.
-    pub fn print(&self, out: &Out, own_keys: Value) {
+    pub(crate) fn print(&self, out: &Out, own_keys: Value) {
         out.json(&Output {
             own_keys,
             results: self,

@@ -15,7 +15,6 @@ use obelysk_endpoint::audit::{Criteria, ReportEntry, check_proof_matches};
 use obelysk_endpoint::encode;
 use obelysk_endpoint::log::{AnswerDecoding, Body, Kind, Line, given_completion};
 use obelysk_model::infer::int16::score::Measured;
-use obelysk_net::service::generate::Prompt;
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::lists::{self, MAX_MASK_VALUES, SequenceLists};
 use obelysk_protocol::verifier::{CompletionScore, Rejection, Tolerance, VerifyOptions, verify};
@@ -25,6 +24,7 @@ use obelysk_runtime::inference::generate::Tokens;
 use obelysk_runtime::inference::score::MeasuredBatch;
 use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::proving::nodes::Nodes;
+use obelysk_runtime::text::prompts::Prompt;
 use obelysk_runtime::ungrouped::modes::{JobMode, smallest_proof_bytes};
 use obelysk_sdk::{Inference, ProveOptions};
 use std::collections::BTreeMap;
@@ -231,15 +231,16 @@ impl<'a> ModelAnswers<'a> {
                 .iter()
                 .map(|answer| split_ids(answer).unwrap_or_default())
                 .collect();
-            let prompt = |(ids, completion): &(Vec<u32>, Vec<u32>)| {
-                Prompt::new(ids.clone(), completion.len(), sampling)
+            let prompt = |(ids, completion): &(Vec<u32>, Vec<u32>)| Prompt {
+                ids: ids.clone(),
+                max_tokens: completion.len(),
             };
-            let prompts = splits.iter().map(prompt).collect();
-            let output = runner.generate(out, self.model, prompts, sampling)?;
+            let prompts: Vec<_> = splits.iter().map(prompt).collect();
+            let output = runner.generate(out, self.model, &prompts, sampling, None)?;
             for (((entry_index, ..), (_, completion)), output) in
                 group.iter().zip(&splits).zip(output)
             {
-                entries[*entry_index].same = Some(output.starts_with(completion));
+                entries[*entry_index].same = Some(output.ids.starts_with(completion));
             }
             bar.inc(group.len() as u64);
         }

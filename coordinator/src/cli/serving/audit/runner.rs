@@ -2,15 +2,20 @@
 
 use crate::cli::common::exit::Failure;
 use crate::cli::common::output::Out;
+use obelysk_model::infer::InferError;
 use obelysk_model::infer::int16::score::{GivenCompletion, Measured, ScoreError, measure};
-use obelysk_model::infer::{BatchGenerator, InferError, sample_batch};
 use obelysk_model::{StoredModel, WeightSource};
-use obelysk_net::service::generate::{Prompt, Request};
+use obelysk_net::service::generate::NextMask;
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::lists::{SequenceLists, TokenMask, check_model};
+use obelysk_runtime::Error;
 use obelysk_runtime::cluster::remote::{ClusterClient, generation_cache_bytes};
+use obelysk_runtime::inference::generate::{
+    Completion, Generation, StartMasks, complete_here, complete_on_cluster,
+};
 use obelysk_runtime::inference::score::measure_on_cluster;
 use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_runtime::text::prompts::Prompt;
 
 /// The local or remote runner of a model.
 pub enum Runner<'a> {
@@ -31,30 +36,29 @@ impl<'a> Runner<'a> {
         Ok(Self::Local(Box::new(weights)))
     }
 
-    /// Completes prompts that all have this `sampling`, ignoring end tokens. A completion may run
-    /// past its limit, to the longest limit of the batch.
+    /// Completes prompts that all have this `sampling`, under `masks` if there are any. End tokens and
+    /// wraparounds do not stop a completion, because the log decides how long it is.
     pub fn generate(
         &self,
         out: &Out,
         model: &ModelFolder,
-        prompts: Vec<Prompt>,
+        prompts: &[Prompt],
         sampling: Option<Sampling>,
-    ) -> Result<Vec<Vec<u32>>, Failure> {
+        masks: Option<&StartMasks<'_>>,
+    ) -> Result<Vec<Completion>, Error> {
+        let generation = Generation {
+            decoding: &sampling.into(),
+            masks,
+            ignore_eos: true,
+            allows_wraparound: true,
+        };
         match self {
             Self::Cluster(remote) => {
-                Ok(remote.complete(out, model, Request::new(model.id, prompts, Vec::new()))?)
+                complete_on_cluster(out, model, remote, generation, prompts, &[])
             }
             Self::Local(weights) => {
-                let ids: Vec<&[u32]> = prompts.iter().map(|prompt| &prompt.ids[..]).collect();
-                let max_tokens = prompts.iter().map(|prompt| prompt.max_tokens).max();
-                Ok(sample_batch(
-                    &model.registered.descriptor,
-                    &**weights as &dyn WeightSource,
-                    &ids,
-                    sampling,
-                    max_tokens.unwrap_or(0),
-                    &[],
-                )?)
+                let descriptor = &model.registered.descriptor;
+                complete_here(descriptor, &**weights, None, generation, prompts, &[])
             }
         }
     }
@@ -76,32 +80,21 @@ impl<'a> Runner<'a> {
         let (Ok(measured), Ok(())) = (measured, check_model(&model.registered)) else {
             return Ok(None);
         };
-        let sampling = given.sequence().sampling;
-        let mut prompt = given.ids();
-        let logged = prompt.split_off(given.sequence().prompt as usize);
+        let mut ids = given.ids();
+        let logged = ids.split_off(given.sequence().prompt as usize);
+        let max_tokens = logged.len();
         // An answer whose positions are all free has no masks.
         let mut masks = measured.lists.masks.clone();
-        masks.resize(logged.len(), TokenMask::free());
-        let completion = match self {
-            Self::Cluster(remote) => {
-                remote.complete_masked(model, Prompt::new(prompt, masks.len(), sampling), &masks)?
-            }
-            Self::Local(weights) => {
-                let mut generator = BatchGenerator::new(descriptor)?;
-                let sequence = generator.join_sampled(&prompt, sampling)?;
-                let mut completion = Vec::new();
-                let mut is_full = false;
-                while !is_full && let Some(mask) = masks.get(completion.len()) {
-                    generator.set_mask(sequence, mask.clone())?;
-                    for token in generator.step(&**weights as &dyn WeightSource)? {
-                        completion.push(token.id);
-                        is_full = token.last;
-                    }
-                }
-                completion
-            }
+        masks.resize(max_tokens, TokenMask::free());
+        let start_masks = || -> Result<Box<NextMask<'static>>, Error> {
+            let masks = masks.clone();
+            Ok(Box::new(move |done| masks.get(done.len()).cloned()))
         };
-        Ok((completion == logged).then_some(measured))
+        let prompts = [Prompt { ids, max_tokens }];
+        let sampling = given.sequence().sampling;
+        let completions = self.generate(out, model, &prompts, sampling, Some(&start_masks))?;
+        let is_reproduced = completions.first().is_some_and(|it| it.ids == logged);
+        Ok(is_reproduced.then_some(measured))
     }
 
     /// Runs the model over logged answers. Returns `None` for those that it cannot have given.

@@ -29,7 +29,7 @@ const CHAT_PROMPT: &str = "Which planet is known as the red planet?";
 /// Default prompt for published models without a chat template.
 const COMPLETION_PROMPT: &str = "Neil Armstrong was the first person to";
 /// Default sentence for MiniLM to embed.
-pub const DEFAULT_SENTENCE: &str = "A proof is worth more than a promise.";
+pub(crate) const DEFAULT_SENTENCE: &str = "A proof is worth more than a promise.";
 /// Why `--continued` refuses an encoder.
 const NEEDS_DECODER: &str = "--continued needs an LLM, and this model generates no text";
 /// Default number of node processes.
@@ -42,7 +42,7 @@ const EARLIER_MINILM_SOURCES: [&str; 2] = [
 ];
 
 /// Runs the demo.
-pub fn run(out: &Out, home: &Home, args: &DemoArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &DemoArgs) -> Result<(), Failure> {
     let model = match (args.model.as_str(), &args.source) {
         (POCKET, Some(_)) => {
             return Err(Failure::input(
@@ -82,7 +82,7 @@ pub fn run(out: &Out, home: &Home, args: &DemoArgs) -> Result<(), Failure> {
 
 /// Returns a decoder's default prompt, and whether to send it as a chat message. Chat models get a
 /// question.
-pub fn default_text(model: &ModelFolder, is_pocket: bool) -> (String, bool) {
+pub(crate) fn default_text(model: &ModelFolder, is_pocket: bool) -> (String, bool) {
     let is_chat = !is_pocket && matches!(ModelFiles::of(model).template(), Ok(Some(_)));
     let text = if is_pocket {
         POCKET_PROMPT

@@ -19,7 +19,7 @@ const MAX_BYTES: u64 = 64 << 20;
 
 /// One prompt and the model's answer to it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Answer {
+pub(crate) struct Answer {
     /// The request: a text prompt, or the conversation up to this answer.
     pub asked: Value,
     /// The token ids of the prompt followed by those of the answer.
@@ -47,7 +47,7 @@ impl Answer {
     ///
     /// # Errors
     /// Fails if the output has an unexpected structure.
-    pub fn from_generate_output(output: &Value, request: Value) -> Result<Self, Failure> {
+    pub(crate) fn from_generate_output(output: &Value, request: Value) -> Result<Self, Failure> {
         let ids: Vec<u32> = serde_json::from_value(output["ids"].clone()).code(Code::Internal)?;
         let lengths: Vec<[usize; 2]> =
             serde_json::from_value(output["sequences"].clone()).code(Code::Internal)?;
@@ -75,7 +75,7 @@ impl Answer {
     }
 
     /// Returns the token ids of the prompt and of the answer.
-    pub fn split_ids(&self) -> (&[u32], &[u32]) {
+    pub(crate) fn split_ids(&self) -> (&[u32], &[u32]) {
         self.ids
             .split_at_checked(self.prompt_tokens)
             .unwrap_or_default()
@@ -84,7 +84,7 @@ impl Answer {
     /// Returns the number of proof rows that this answer needs. A row is one token position that
     /// passes through the model. The last token is predicted but never fed back, so it needs no
     /// row.
-    pub fn rows(&self) -> usize {
+    pub(crate) fn rows(&self) -> usize {
         self.ids.len().saturating_sub(1)
     }
 }
@@ -93,7 +93,7 @@ impl Answer {
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub fn write(path: &Path, answers: &[Answer]) -> Result<(), Failure> {
+pub(crate) fn write(path: &Path, answers: &[Answer]) -> Result<(), Failure> {
     let file = AnswersFile {
         format: FORMAT.to_owned(),
         answers: answers.to_vec(),
@@ -105,7 +105,7 @@ pub fn write(path: &Path, answers: &[Answer]) -> Result<(), Failure> {
 ///
 /// # Errors
 /// Fails if the file is missing or has a different format.
-pub fn read(path: &Path) -> Result<Vec<Answer>, Failure> {
+pub(crate) fn read(path: &Path) -> Result<Vec<Answer>, Failure> {
     let file: Option<AnswersFile> = serde_json::from_slice(&read_bounded(path, MAX_BYTES)?).ok();
     let supported = file.filter(|file| file.format == FORMAT);
     supported.map(|file| file.answers).ok_or_else(|| {
@@ -121,7 +121,7 @@ pub fn read(path: &Path) -> Result<Vec<Answer>, Failure> {
 ///
 /// # Errors
 /// Fails if the log cannot be written, for example because the disk is full.
-pub fn write_log(
+pub(crate) fn write_log(
     folder: &Path,
     run_id: &str,
     model: Digest,

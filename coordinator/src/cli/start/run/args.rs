@@ -24,7 +24,7 @@ const DECODER_FLAGS: [&str; 7] = [
 /// Arguments of `run`.
 #[derive(Clone, Debug, Args)]
 #[command(group(ArgGroup::new("what").required(true).args(["source", "model", "preset", "hf_model", "onnx"])))]
-pub struct RunArgs {
+pub(crate) struct RunArgs {
     /// Published model to run: a preset, a folder, a GGUF or ONNX file, hf:OWNER/NAME,
     /// hf:OWNER/NAME@REVISION or pypi:PACKAGE.
     pub source: Option<String>,
@@ -118,7 +118,7 @@ pub struct RunArgs {
 
 impl RunArgs {
     /// Returns the steps of the run, in order.
-    pub fn steps(&self) -> Vec<Step> {
+    pub(crate) fn steps(&self) -> Vec<Step> {
         Step::ALL
             .into_iter()
             .filter(|step| self.includes(*step))
@@ -126,13 +126,13 @@ impl RunArgs {
     }
 
     /// Returns the text to embed, if this is the run of an embedding model.
-    pub fn text_to_embed(&self) -> Option<&str> {
+    pub(crate) fn text_to_embed(&self) -> Option<&str> {
         let default = self.onnx.is_some().then_some(DEFAULT_SENTENCE);
         self.text.as_deref().or(default)
     }
 
     /// Returns whether the run includes this step.
-    pub fn includes(&self, step: Step) -> bool {
+    pub(crate) fn includes(&self, step: Step) -> bool {
         match step {
             Step::Inference | Step::Capture | Step::Audit if self.text_to_embed().is_some() => {
                 false
@@ -148,7 +148,7 @@ impl RunArgs {
 /// Options for on-chain submission: the contract, the paying account and the fee limit. They are
 /// passed on to `submit`.
 #[derive(Clone, Debug, Default, Args)]
-pub struct SubmissionArgs {
+pub(crate) struct SubmissionArgs {
     /// Submit the proof to a Starknet contract after all other steps. The model is registered for
     /// this as NAME-chain.
     #[arg(long, requires = "contract", requires = "network")]
@@ -183,7 +183,7 @@ pub struct SubmissionArgs {
 /// The steps of a run, in execution order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Step {
+pub(crate) enum Step {
     /// Check this machine.
     Setup,
     /// Download the model's files.
@@ -206,7 +206,7 @@ pub enum Step {
 
 impl Step {
     /// All steps, in execution order.
-    pub const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 9] = [
         Self::Setup,
         Self::Model,
         Self::Validate,
@@ -219,7 +219,7 @@ impl Step {
     ];
 
     /// Returns what the step does, for the progress display.
-    pub const fn description(self) -> &'static str {
+    pub(crate) const fn description(self) -> &'static str {
         match self {
             Self::Setup => "check this machine",
             Self::Model => "download the model",
@@ -234,7 +234,7 @@ impl Step {
     }
 
     /// Returns the step's name as it is written on the command line and in files.
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Setup => "setup",
             Self::Model => "model",

@@ -21,7 +21,7 @@ const REQUEST_FILE: &str = "question.jsonl";
 ///
 /// # Errors
 /// Fails if the model does not support chat or the input contains no message.
-pub fn converse(run: &mut Run<'_>, model: &ModelFolder) -> Result<Vec<Answer>, Failure> {
+pub(crate) fn converse(run: &mut Run<'_>, model: &ModelFolder) -> Result<Vec<Answer>, Failure> {
     let conversation_path = run.path(CONVERSATION_FILE);
     // A row is one token position that passes through the model. All answers share the rows of one
     // proof.

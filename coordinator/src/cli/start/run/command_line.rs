@@ -5,12 +5,12 @@ use crate::cli::common::shell::quote;
 use std::ffi::{OsStr, OsString};
 
 /// Collects the arguments of a command line.
-pub fn to_args(parts: &[&dyn AsRef<OsStr>]) -> Vec<OsString> {
+pub(crate) fn to_args(parts: &[&dyn AsRef<OsStr>]) -> Vec<OsString> {
     parts.iter().map(|part| part.as_ref().to_owned()).collect()
 }
 
 /// Reduces a URL to its scheme and host, because the other parts may contain secrets.
-pub fn redact_url(url: &str) -> String {
+pub(crate) fn redact_url(url: &str) -> String {
     let (scheme, rest) = url.split_at(url.find("://").map_or(0, |index| index + "://".len()));
     let (authority, path) = rest.split_once(['/', '?', '#']).unwrap_or((rest, ""));
     let host = authority.rsplit('@').next().unwrap_or_default();
@@ -18,7 +18,7 @@ pub fn redact_url(url: &str) -> String {
 }
 
 /// Formats a command line for display and for the run's files, with URLs redacted.
-pub fn format_command(line: &[OsString]) -> String {
+pub(crate) fn format_command(line: &[OsString]) -> String {
     let mut formatted: Vec<String> = line.iter().map(quote).collect();
     for index in 1..line.len() {
         let arg = line[index].to_string_lossy();

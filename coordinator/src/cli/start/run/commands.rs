@@ -31,7 +31,11 @@ impl Run<'_> {
     ///
     /// # Errors
     /// Returns the command's error.
-    pub fn run_subcommand(&mut self, step: Step, argv: &[OsString]) -> Result<Value, Failure> {
+    pub(crate) fn run_subcommand(
+        &mut self,
+        step: Step,
+        argv: &[OsString],
+    ) -> Result<Value, Failure> {
         let step_out = self.reporter.step_out();
         self.run_subcommand_with(step, argv, &step_out, true)
     }
@@ -41,7 +45,7 @@ impl Run<'_> {
     ///
     /// # Errors
     /// Returns the command's error.
-    pub fn run_subcommand_visibly(
+    pub(crate) fn run_subcommand_visibly(
         &mut self,
         step: Step,
         argv: &[OsString],
@@ -55,7 +59,7 @@ impl Run<'_> {
     ///
     /// # Errors
     /// Returns the command's error.
-    pub fn run_subcommand_with(
+    pub(crate) fn run_subcommand_with(
         &mut self,
         step: Step,
         argv: &[OsString],
@@ -104,7 +108,7 @@ impl Run<'_> {
     ///
     /// # Errors
     /// Returns the command's error.
-    pub fn fetch(&mut self, argv: &[OsString]) -> Result<(), Failure> {
+    pub(crate) fn fetch(&mut self, argv: &[OsString]) -> Result<(), Failure> {
         let is_in_environment = HUB_TOKEN_VARIABLES
             .iter()
             .any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
@@ -124,7 +128,7 @@ impl Run<'_> {
 
     /// Returns the sampling flags: those that reproduce `previous` if it is given, and otherwise
     /// those that the user requested.
-    pub fn sampling_flags(&self, previous: Option<SamplingJson>) -> Vec<OsString> {
+    pub(crate) fn sampling_flags(&self, previous: Option<SamplingJson>) -> Vec<OsString> {
         if let Some(SamplingJson(sampling)) = previous {
             return sampling_flags(sampling)
                 .split_whitespace()
@@ -149,7 +153,7 @@ impl Run<'_> {
     ///
     /// # Errors
     /// Fails if the saved answers cannot be read.
-    pub fn saved_sampling_flags(&self) -> Result<Vec<OsString>, Failure> {
+    pub(crate) fn saved_sampling_flags(&self) -> Result<Vec<OsString>, Failure> {
         let first = answers::read(&self.path(ANSWERS_FILE))?
             .first()
             .and_then(|answer| answer.sampling);

@@ -16,11 +16,11 @@ const GRACE_PERIOD: Duration = Duration::from_millis(600);
 
 static INTERRUPT_RECEIVED: AtomicBool = AtomicBool::new(false);
 /// The id of a child process that must be terminated with this process, or 0 if there is none.
-pub static CHILD_PID: AtomicU32 = AtomicU32::new(0);
+pub(crate) static CHILD_PID: AtomicU32 = AtomicU32::new(0);
 
 /// Spawns a thread that exits the process shortly after Ctrl-C. Any step can be interrupted safely
 /// at any time, but a write of `run.json` is allowed to finish.
-pub fn install_handler() {
+pub(crate) fn install_handler() {
     COMMAND_HANDLES_CTRL_C.store(true, Ordering::SeqCst);
     std::thread::spawn(|| {
         let Ok(runtime) = tokio::runtime::Builder::new_current_thread()
@@ -39,7 +39,7 @@ pub fn install_handler() {
 
 /// Exits the process if Ctrl-C was pressed, so that a step that failed because of the interrupt is
 /// not reported as an error.
-pub fn exit_if_interrupted() {
+pub(crate) fn exit_if_interrupted() {
     if INTERRUPT_RECEIVED.load(Ordering::Relaxed) {
         exit_interrupted();
     }

@@ -6,7 +6,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
 
 /// The GPU selection made with the legacy flags.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum GpuSelection {
+pub(crate) enum GpuSelection {
     /// None of the flags was given.
     #[default]
     Unspecified,
@@ -20,7 +20,7 @@ pub enum GpuSelection {
 
 /// The legacy options that are still accepted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LegacyArgs {
+pub(crate) struct LegacyArgs {
     /// The GPUs to prove on.
     pub gpus: GpuSelection,
     /// `--skip-inference`: rules out a conversation and a benchmark. An answer is still generated,

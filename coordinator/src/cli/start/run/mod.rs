@@ -6,9 +6,9 @@
 //! without `--submit`, and downloads only the named model.
 
 mod answers;
-pub mod args;
+pub(crate) mod args;
 mod chat;
-pub mod command_line;
+pub(crate) mod command_line;
 mod commands;
 mod device;
 mod interrupt;
@@ -42,7 +42,7 @@ use steps::Run;
 const DEFAULT_SECRETS_FILE: &str = "configs/.secrets.env.age";
 
 /// Runs `run`.
-pub fn run(out: &Out, home: &Home, args: &RunArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &RunArgs) -> Result<(), Failure> {
     // `older` holds the options of the legacy shell scripts, `sending` those for on-chain
     // submission, and `keep` the stores for the audit report.
     if args.older.skip_inference {

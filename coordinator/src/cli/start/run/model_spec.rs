@@ -21,7 +21,7 @@ const CHAIN_SUFFIX: &str = "-chain";
 
 /// The origin of a model's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub(crate) enum Origin {
     /// The model is already registered, and its source is unknown.
     Registered,
     /// The `pocket` model embedded in the binary.
@@ -34,7 +34,7 @@ pub enum Origin {
 
 /// The model that a run uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ModelSpec {
+pub(crate) struct ModelSpec {
     /// The name under which the model is or will be registered, or the folder of its registration.
     pub name: String,
     /// The origin of the model's files.
@@ -49,7 +49,7 @@ impl ModelSpec {
     /// # Errors
     /// Fails if the name is unknown, or if `--submit` is used with a registered model whose proofs
     /// a contract cannot verify.
-    pub fn from_args(out: &Out, home: &Home, args: &RunArgs) -> Result<Self, Failure> {
+    pub(crate) fn from_args(out: &Out, home: &Home, args: &RunArgs) -> Result<Self, Failure> {
         if let Some(file) = &args.onnx
             && FileFormat::of(Path::new(file)) != Some(FileFormat::Onnx)
         {
@@ -111,7 +111,7 @@ impl ModelSpec {
     ///
     /// # Errors
     /// Fails if the cache is not writable.
-    pub fn source(&self, home: &Home) -> Result<OsString, Failure> {
+    pub(crate) fn source(&self, home: &Home) -> Result<OsString, Failure> {
         Ok(match &self.origin {
             Origin::Registered => self.name.clone().into(),
             Origin::Pocket => pocket::folder(home)?.into(),
@@ -124,7 +124,7 @@ impl ModelSpec {
     ///
     /// # Errors
     /// Fails if the source cannot be parsed.
-    pub fn fetch_args(&self, home: &Home) -> Result<Option<[OsString; 2]>, Failure> {
+    pub(crate) fn fetch_args(&self, home: &Home) -> Result<Option<[OsString; 2]>, Failure> {
         let (source, arguments) = match &self.origin {
             Origin::Registered | Origin::Pocket => return Ok(None),
             Origin::Source(text) if is_model_file(text) => return Ok(None),
@@ -145,7 +145,7 @@ impl ModelSpec {
     }
 
     /// Returns the label that identifies the model in messages and files.
-    pub fn label(&self) -> String {
+    pub(crate) fn label(&self) -> String {
         match &self.origin {
             Origin::Registered | Origin::Pocket => self.name.clone(),
             Origin::Preset(preset) => preset.name.clone(),

@@ -12,7 +12,7 @@ use std::time::Duration;
 const JSON_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Prints the steps, commands and progress of a run.
-pub struct Reporter<'a> {
+pub(crate) struct Reporter<'a> {
     out: &'a Out,
     /// The captured result and progress of the current command.
     capture: Arc<StepOutput>,
@@ -22,7 +22,7 @@ pub struct Reporter<'a> {
 
 impl<'a> Reporter<'a> {
     /// Creates a reporter for a run with these steps.
-    pub fn new(out: &'a Out, steps: Vec<Step>) -> Self {
+    pub(crate) fn new(out: &'a Out, steps: Vec<Step>) -> Self {
         Self {
             out,
             capture: Arc::default(),
@@ -31,17 +31,17 @@ impl<'a> Reporter<'a> {
     }
 
     /// Returns the output handle for the commands of a step. It prints only with `--verbose`.
-    pub fn step_out(&self) -> Out {
+    pub(crate) fn step_out(&self) -> Out {
         self.out.for_step(self.capture.clone(), self.out.verbose())
     }
 
     /// Returns the output handle for a command whose output the closing summary does not cover.
-    pub fn visible_out(&self) -> Out {
+    pub(crate) fn visible_out(&self) -> Out {
         self.out.for_step(self.capture.clone(), true)
     }
 
     /// Returns an output handle that captures a command's result without printing it.
-    pub fn quiet_out(&self) -> Out {
+    pub(crate) fn quiet_out(&self) -> Out {
         self.out.for_step(self.capture.clone(), false)
     }
 
@@ -51,13 +51,18 @@ impl<'a> Reporter<'a> {
     }
 
     /// Takes the `--json` result of the last command.
-    pub fn take_result(&self) -> Value {
+    pub(crate) fn take_result(&self) -> Value {
         self.capture.take()
     }
 
     /// Reports a step's state: `running`, `done`, `failed` or `kept` (an earlier result is reused).
     /// `extra_fields` are added to the JSON event.
-    pub fn report_step(&self, report_step: Step, state: &str, extra_fields: &[(&str, Value)]) {
+    pub(crate) fn report_step(
+        &self,
+        report_step: Step,
+        state: &str,
+        extra_fields: &[(&str, Value)],
+    ) {
         let mut event =
             json!({ "step": report_step, "state": state, "percent": null, "left_s": null });
         extra_fields
@@ -85,7 +90,7 @@ impl<'a> Reporter<'a> {
 
     /// Prints a command that is about to run, so that the user can repeat it by hand. Without
     /// `--verbose`, it is printed only if it fails.
-    pub fn report_command(&self, line: &str) {
+    pub(crate) fn report_command(&self, line: &str) {
         self.capture.take_lines();
         self.step_out()
             .styled(&console::Style::new().dim(), format_args!("$ {line}"), "");
@@ -93,7 +98,7 @@ impl<'a> Reporter<'a> {
 
     /// Prints the warnings among the machine checks that just ran, unless the full list was
     /// printed.
-    pub fn note_warnings(&self) {
+    pub(crate) fn note_warnings(&self) {
         let result = self.take_result();
         if self.out.verbose() || self.out.json {
             return;
@@ -108,12 +113,12 @@ impl<'a> Reporter<'a> {
     }
 
     /// Prints a note for the user on stderr.
-    pub fn note(&self, text: &str) {
+    pub(crate) fn note(&self, text: &str) {
         self.out.note(text);
     }
 
     /// Prints the model's answer in a conversation.
-    pub fn report_answer(&self, text: &str) {
+    pub(crate) fn report_answer(&self, text: &str) {
         self.out.json(&json!({ "step": Step::Inference, "state": "running", "percent": null, "left_s": null, "answer": text }));
         // Replace control characters, so that the model's output cannot control the terminal.
         self.out.line(
@@ -123,7 +128,7 @@ impl<'a> Reporter<'a> {
     }
 
     /// Runs `work`. With `--json`, it periodically reports the step's progress as an event.
-    pub fn with_progress<T>(&self, step: Step, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn with_progress<T>(&self, step: Step, work: impl FnOnce() -> T) -> T {
         if !self.out.json {
             return work();
         }

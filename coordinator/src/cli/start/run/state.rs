@@ -17,7 +17,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::UNIX_EPOCH;
 
 /// Name of the state file in a run's folder.
-pub const STATE_FILE: &str = "run.json";
+pub(crate) const STATE_FILE: &str = "run.json";
 const FORMAT: &str = "obelysk.run/1";
 /// Maximum size of the state file, far more than the token ids of a full proof need.
 const MAX_BYTES: u64 = 64 << 20;
@@ -26,11 +26,11 @@ const MAX_BYTES: u64 = 64 << 20;
 const MAX_HASHED_BYTES: u64 = 64 << 20;
 /// Held while `run.json` is being written. The interrupt handler takes this lock before it exits
 /// the process.
-pub static WRITE_LOCK: Mutex<()> = Mutex::new(());
+pub(crate) static WRITE_LOCK: Mutex<()> = Mutex::new(());
 
 /// The fingerprint of a file, used to detect changes after a step wrote it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileFingerprint {
+pub(crate) struct FileFingerprint {
     /// The file's size in bytes.
     pub bytes: u64,
     /// The file's BLAKE3 digest, unless the file is large.
@@ -46,7 +46,7 @@ impl FileFingerprint {
     ///
     /// # Errors
     /// Fails if the file cannot be read.
-    pub fn of(path: &Path) -> Result<Self, Failure> {
+    pub(crate) fn of(path: &Path) -> Result<Self, Failure> {
         let read_error =
             |e: std::io::Error| Failure::input(format!("cannot read {}: {e}", path.display()));
         let metadata = std::fs::metadata(path).map_err(read_error)?;
@@ -74,7 +74,7 @@ impl FileFingerprint {
     }
 
     /// Returns the string that identifies this file in the inputs of a later step.
-    pub fn digest(&self) -> String {
+    pub(crate) fn digest(&self) -> String {
         self.blake3.clone().unwrap_or_else(|| {
             format!(
                 "{} bytes of {}",
@@ -86,11 +86,11 @@ impl FileFingerprint {
 }
 
 /// The named inputs of a step. Each is a file digest or a plain value.
-pub type Inputs = BTreeMap<String, String>;
+pub(crate) type Inputs = BTreeMap<String, String>;
 
 /// The record of a finished step.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct StepRecord {
+pub(crate) struct StepRecord {
     /// The step.
     pub step: Step,
     /// The command lines that the step ran.
@@ -118,7 +118,7 @@ impl StepRecord {
 
 /// The content of `run.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct RunState {
+pub(crate) struct RunState {
     format: String,
     /// Name of the run.
     pub id: String,
@@ -133,7 +133,7 @@ pub struct RunState {
 
 impl RunState {
     /// Creates the state of a new run.
-    pub fn new(id: String, identity: Value) -> Self {
+    pub(crate) fn new(id: String, identity: Value) -> Self {
         Self {
             format: FORMAT.to_owned(),
             id,
@@ -147,7 +147,7 @@ impl RunState {
     ///
     /// # Errors
     /// Fails if the file is from a newer release or is not a run's state file.
-    pub fn read(folder: &Path) -> Result<Option<Self>, Failure> {
+    pub(crate) fn read(folder: &Path) -> Result<Option<Self>, Failure> {
         let path = folder.join(STATE_FILE);
         if matches!(std::fs::metadata(&path), Err(error) if error.kind() == ErrorKind::NotFound) {
             return Ok(None);
@@ -167,37 +167,37 @@ impl RunState {
     ///
     /// # Errors
     /// Fails if the folder is not writable.
-    pub fn write(&self, folder: &Path) -> Result<(), Failure> {
+    pub(crate) fn write(&self, folder: &Path) -> Result<(), Failure> {
         let text = serde_json::to_vec_pretty(self)?;
         let _guard = WRITE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         Ok(write_private(&folder.join(STATE_FILE), &text)?)
     }
 
     /// Returns the record of a step, if the step is finished.
-    pub fn finished_step(&self, step: Step) -> Option<&StepRecord> {
+    pub(crate) fn finished_step(&self, step: Step) -> Option<&StepRecord> {
         self.steps.iter().find(|record| record.step == step)
     }
 
     /// Returns whether a step was finished with these inputs and all its output files are
     /// unchanged.
-    pub fn is_up_to_date(&self, step: Step, inputs: &Inputs, folder: &Path) -> bool {
+    pub(crate) fn is_up_to_date(&self, step: Step, inputs: &Inputs, folder: &Path) -> bool {
         self.finished_step(step)
             .is_some_and(|record| record.inputs == *inputs && record.outputs_unchanged(folder))
     }
 
     /// Discards the records of a step and of all later steps.
-    pub fn invalidate_from(&mut self, step: Step) {
+    pub(crate) fn invalidate_from(&mut self, step: Step) {
         self.steps.retain(|record| record.step < step);
     }
 
     /// Returns the JSON result of a step's last command, or null if the step is not finished.
-    pub fn step_result(&self, step: Step) -> &Value {
+    pub(crate) fn step_result(&self, step: Step) -> &Value {
         self.finished_step(step)
             .map_or(&Value::Null, |record| &record.result)
     }
 
     /// Returns the digest of a file that a step wrote.
-    pub fn digest(&self, step: Step, file: &str) -> Option<String> {
+    pub(crate) fn digest(&self, step: Step, file: &str) -> Option<String> {
         self.finished_step(step)?
             .outputs
             .get(Path::new(file))

@@ -28,15 +28,15 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 /// File with the answers' token ids and texts.
-pub const ANSWERS_FILE: &str = "answers.json";
+pub(crate) const ANSWERS_FILE: &str = "answers.json";
 /// Batch file for `prove`, with each prompt's token ids and the length of its answer.
 const REQUESTS_FILE: &str = "requests.jsonl";
 const PROMPT_IDS_FILE: &str = "prompt-ids.jsonl";
 const COMPLETION_IDS_FILE: &str = "completion-ids.jsonl";
 /// File name of the proof.
-pub const PROOF_FILE: &str = "proof.obk";
+pub(crate) const PROOF_FILE: &str = "proof.obk";
 /// The audit's folder.
-pub const AUDIT_FOLDER: &str = "audit";
+pub(crate) const AUDIT_FOLDER: &str = "audit";
 /// File with the receipt of the on-chain submission.
 const RECEIPT_FILE: &str = "chain_receipt.json";
 /// The proof mode with one aggregated opening of all segments. It gives the smallest proofs, and it
@@ -54,7 +54,7 @@ const ESTIMATE_TOKENS: u32 = 128;
 type StepResult = (Vec<PathBuf>, Value);
 
 /// A run in progress.
-pub struct Run<'a> {
+pub(crate) struct Run<'a> {
     /// Reports progress to the user.
     pub reporter: Reporter<'a>,
     /// The home folder, which stores the models.
@@ -87,7 +87,7 @@ fn check_kind(model: &ModelFolder, args: &RunArgs) -> Result<(), Failure> {
 
 impl<'a> Run<'a> {
     /// Creates a run in `folder` that continues from `state`.
-    pub fn new(
+    pub(crate) fn new(
         out: &'a Out,
         home: &'a Home,
         args: &'a RunArgs,
@@ -107,7 +107,7 @@ impl<'a> Run<'a> {
     }
 
     /// Returns whether a step is up to date and can be skipped.
-    pub fn is_done(&self, step: Step, inputs: &Inputs) -> bool {
+    pub(crate) fn is_done(&self, step: Step, inputs: &Inputs) -> bool {
         // The machine and the fees can change, so setup and dry runs are always repeated.
         let always_repeats =
             step == Step::Setup || (step == Step::Submit && self.args.sending.dry_run);
@@ -123,7 +123,7 @@ impl<'a> Run<'a> {
     ///
     /// # Errors
     /// Fails if a file cannot be read.
-    pub fn fingerprints(
+    pub(crate) fn fingerprints(
         &self,
         files: Vec<PathBuf>,
     ) -> Result<BTreeMap<PathBuf, FileFingerprint>, Failure> {
@@ -134,7 +134,7 @@ impl<'a> Run<'a> {
     }
 
     /// Returns the path of a file in the run's folder.
-    pub fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.folder.join(name)
     }
 
@@ -142,7 +142,7 @@ impl<'a> Run<'a> {
     ///
     /// # Errors
     /// Fails if a file of the model's source cannot be read.
-    pub fn inputs(&self, step: Step) -> Result<Inputs, Failure> {
+    pub(crate) fn inputs(&self, step: Step) -> Result<Inputs, Failure> {
         let digest_of = |step, file: &str| self.state.digest(step, file).unwrap_or_default();
         let model_id = || {
             self.state.step_result(Step::Validate)["model_id"]
@@ -251,7 +251,7 @@ impl<'a> Run<'a> {
     ///
     /// # Errors
     /// Returns the error of the command that failed.
-    pub fn execute(&mut self, step: Step) -> Result<StepResult, Failure> {
+    pub(crate) fn execute(&mut self, step: Step) -> Result<StepResult, Failure> {
         self.commands.clear();
         match step {
             Step::Setup => self.setup(),

@@ -46,7 +46,7 @@ fn end_time(run: &Run<'_>, step: Step) -> Option<String> {
 }
 
 /// Builds the machine-readable summary of the run. It keeps the key names of the legacy scripts.
-pub fn summary(run: &Run<'_>) -> Value {
+pub(crate) fn summary(run: &Run<'_>) -> Value {
     let state = &run.state;
     let verify_result = run.state.step_result(Step::Verify);
     let audit = run.state.step_result(Step::Audit);
@@ -110,7 +110,7 @@ fn receipt(run: &Run<'_>) -> Value {
 ///
 /// # Errors
 /// Fails if the folder is not writable.
-pub fn write(run: &Run<'_>) -> Result<(), Failure> {
+pub(crate) fn write(run: &Run<'_>) -> Result<(), Failure> {
     let encode_file = |format, content: Value| {
         serde_json::to_vec_pretty(&VersionedJson {
             format,
@@ -131,7 +131,7 @@ pub fn write(run: &Run<'_>) -> Result<(), Failure> {
 }
 
 /// Prints the closing summary.
-pub fn print(out: &Out, run: &Run<'_>) {
+pub(crate) fn print(out: &Out, run: &Run<'_>) {
     let summary = summary(run);
     out.json(&summary);
     out.heading("done");

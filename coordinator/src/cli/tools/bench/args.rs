@@ -7,7 +7,7 @@ use obelysk_coordinator::bench::RandomLayers;
 /// Arguments of `bench`.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
-pub struct BenchArgs {
+pub(crate) struct BenchArgs {
     /// A specialised benchmark to run instead of the default proving benchmark.
     #[command(subcommand)]
     pub command: Option<BenchCommand>,
@@ -25,7 +25,7 @@ pub struct BenchArgs {
 
 /// Subcommands of `bench`.
 #[derive(Debug, Subcommand)]
-pub enum BenchCommand {
+pub(crate) enum BenchCommand {
     /// Benchmark proving layers of a given shape with random weights, streamed from disk one
     /// segment at a time.
     Layer(LayerArgs),
@@ -46,7 +46,7 @@ pub enum BenchCommand {
 
 /// Arguments of `bench generate`.
 #[derive(Debug, Args)]
-pub struct GenerateBenchArgs {
+pub(crate) struct GenerateBenchArgs {
     /// A registered model's name or folder, a preset, or hf:OWNER/NAME.
     #[arg(long, default_value = "smollm2")]
     pub model: String,
@@ -66,7 +66,7 @@ pub struct GenerateBenchArgs {
 
 /// Arguments of `bench layer`.
 #[derive(Debug, Args)]
-pub struct LayerArgs {
+pub(crate) struct LayerArgs {
     /// The model and its texts.
     #[command(flatten)]
     pub layers: RandomLayers,

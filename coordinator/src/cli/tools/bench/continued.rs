@@ -9,10 +9,14 @@ use crate::cli::common::output::{Out, format_size, plural};
 use obelysk_coordinator::bench::{Model, bench_input, spans};
 use obelysk_model::validate::internal::Step;
 use obelysk_net::usage;
-use obelysk_protocol::circuit::lists::SequenceLists;
+use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::verifier::{VerifyOptions, verify};
+use obelysk_runtime::inference::generate::Tokens;
+use obelysk_runtime::inference::score::MeasuredBatch;
 use obelysk_runtime::models::model_folder::ModelFolder;
-use obelysk_runtime::proving::chain::{Answer, Chain, TextState, default_limits};
+use obelysk_runtime::proving::chain::default_limits;
+use obelysk_runtime::proving::in_process::{self, RetainedStates};
+use obelysk_runtime::proving::job::Job;
 use obelysk_runtime::proving::local_prover;
 use obelysk_shard::peak::Operations;
 use serde::Serialize;
@@ -48,31 +52,38 @@ pub(super) fn measure(
 ) -> Result<ContinuedRow, Failure> {
     let cpu_before = usage::cpu_time();
     let input = bench_input(model, tokens)?;
-    let (prompt, completion) = input.ids.split_at(tokens);
-    let answer = Answer::new(prompt, completion, None, SequenceLists::default())
-        .ok_or_else(|| Failure::input("the model generated no token"))?;
+    let sequence = Sequence::greedy(tokens as u32, (input.ids.len() - tokens) as u32);
+    let batch = MeasuredBatch {
+        tokens: Tokens {
+            ids: input.ids,
+            sequences: vec![sequence],
+        },
+        ..MeasuredBatch::default()
+    };
     let spinner = out.spinner(format!("proving {} new tokens", tokens - inherited));
     let prove = || {
         let prover = local_prover::load(folder, Vec::new())?;
-        let parent = (inherited > 0).then(|| prover.compute_state(&prompt[..inherited]));
+        let parent = (inherited > 0).then(|| prover.compute_state(&batch.tokens.ids[..inherited]));
         let parent = parent.transpose()?;
         let generation = usage::cpu_time() - cpu_before;
-        let checkpoint = parent.as_ref().map(TextState::checkpoint);
+        let checkpoint = parent.as_ref().map(|state| state.checkpoint().clone());
+        let job = Job::continued(folder, &batch, checkpoint.as_ref(), None)?;
         let limits = default_limits();
-        let chain = Chain::plan(&folder.registered, &answer, checkpoint, limits)
-            .map_err(obelysk_sdk::Error::from)?;
-        let (outcome, spans) =
-            spans::record(|| chain.prove_in_process(&*prover, parent.as_ref(), &|_, _, _| ()));
-        let proved = outcome?.0.proved;
-        let options =
-            (checkpoint.into_iter()).fold(VerifyOptions::default(), VerifyOptions::checkpoint);
+        let links = job.links(folder, || Ok(limits))?;
+        let mut states = RetainedStates(Vec::from_iter(parent));
+        let (proved, spans) = spans::record(|| {
+            in_process::prove_with(&Out::silent(), folder, &job, &links, &*prover, &mut states)
+        });
+        let proved = proved?;
+        let inherited_tokens = links.first().map_or(0, |rows| rows.start);
+        let options = (checkpoint.iter()).fold(VerifyOptions::default(), VerifyOptions::checkpoint);
         let start = Instant::now();
         verify(&folder.registered, &proved.proof, &options).code(Code::Internal)?;
         let verify_seconds = start.elapsed().as_secs_f64();
         // The work depends only on the lengths of the links.
         let step = Step {
-            sequence: answer.sequence(),
-            inherited_tokens: chain.inherited_rows(),
+            sequence,
+            inherited_tokens,
         };
         let work = work_by_phase(model, &step.links(&folder.registered, limits)?)?;
         // Short links have no indexed scores.
@@ -83,14 +94,14 @@ pub(super) fn measure(
             .collect();
         Ok::<_, Failure>(ContinuedRow {
             tokens,
-            inherited_tokens: chain.inherited_rows(),
-            links: chain.links().len(),
-            seconds: proved.seconds,
-            core_seconds: proved.core_seconds,
+            inherited_tokens,
+            links: links.len(),
+            seconds: proved.cost.seconds,
+            core_seconds: proved.cost.core_seconds,
             generation_core_seconds: generation.as_secs_f64(),
             verify_seconds,
             proof_bytes: proved.proof.len(),
-            peak_memory_bytes: proved.peak_memory_bytes,
+            peak_memory_bytes: proved.cost.peak_memory_bytes,
             phases: phase_rows(&spans, &phases, &work, peak),
         })
     };

@@ -7,7 +7,7 @@ use std::fmt;
 
 /// The coordinator's use of resources.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct CoordinatorCost {
+pub(crate) struct CoordinatorCost {
     pub core_seconds: f64,
     /// Bytes sent and received.
     pub traffic_bytes: u64,
@@ -18,7 +18,7 @@ pub struct CoordinatorCost {
 
 impl CoordinatorCost {
     /// Returns the use since an earlier reading. The peak remains that of the whole process.
-    pub fn since(self, earlier: Self) -> Self {
+    pub(crate) fn since(self, earlier: Self) -> Self {
         let writes = self.disk_write_bytes.zip(earlier.disk_write_bytes);
         Self {
             core_seconds: self.core_seconds - earlier.core_seconds,

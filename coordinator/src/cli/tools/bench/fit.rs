@@ -3,7 +3,7 @@
 /// Fits `y = a + b t + c t^2` to points `(t, y)`, where `t` is a token count and `y` a time.
 /// Returns `[a, b, c]`, or `None` if there are fewer than three points or the equations are
 /// singular.
-pub fn fit_quadratic(points: &[(f64, f64)]) -> Option<[f64; 3]> {
+pub(crate) fn fit_quadratic(points: &[(f64, f64)]) -> Option<[f64; 3]> {
     if points.len() < 3 {
         return None;
     }
@@ -43,7 +43,7 @@ pub fn fit_quadratic(points: &[(f64, f64)]) -> Option<[f64; 3]> {
 }
 
 /// Returns the fitted value at `t`.
-pub fn evaluate_fit(fit: &[f64; 3], t: f64) -> f64 {
+pub(crate) fn evaluate_fit(fit: &[f64; 3], t: f64) -> f64 {
     fit[0] + fit[1] * t + fit[2] * t * t
 }
 

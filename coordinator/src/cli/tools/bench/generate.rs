@@ -52,7 +52,7 @@ impl Stopwatch {
 }
 
 /// Runs the benchmark and prints a row for each batch size.
-pub fn run(out: &Out, home: &Home, args: &GenerateBenchArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &GenerateBenchArgs) -> Result<(), Failure> {
     let devices = args.device.open(out, home)?;
     let first_use = args.device.register_options()?;
     let folder = crate::cli::model::register::open_with(out, home, &args.model, first_use)

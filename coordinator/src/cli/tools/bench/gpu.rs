@@ -74,7 +74,12 @@ struct Row {
 }
 
 /// Runs `bench` on the GPU selected by `choice`.
-pub fn run(out: &Out, home: &Home, args: &BenchArgs, choice: &DeviceChoice) -> Result<(), Failure> {
+pub(crate) fn run(
+    out: &Out,
+    home: &Home,
+    args: &BenchArgs,
+    choice: &DeviceChoice,
+) -> Result<(), Failure> {
     // Open the GPU first, so that a missing one is reported before the model is read.
     let gpus = device::open(home, choice)?;
     device::print_gpus(out, &gpus);
@@ -379,7 +384,7 @@ pub(super) mod tests {
     use std::path::Path;
 
     /// Few queries and little grinding, which takes seconds on an emulated GPU.
-    pub const TOY_SECURITY: SecurityParams = SecurityParams {
+    pub(crate) const TOY_SECURITY: SecurityParams = SecurityParams {
         queries: 12,
         g_seed: 3,
         g_fold: 2,
@@ -389,7 +394,7 @@ pub(super) mod tests {
 
     /// Returns an emulated GPU. Without NVRTC, it prints a skip notice and returns `None`, or
     /// panics if `REQUIRE_KERNELS` is `1`.
-    pub fn emulated_gpu() -> Option<Host> {
+    pub(crate) fn emulated_gpu() -> Option<Host> {
         // The integration tests cache their kernels there too.
         let cache = obelysk_test_support::target_tmp();
         match Host::new(&cache, 0) {

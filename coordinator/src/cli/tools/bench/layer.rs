@@ -72,7 +72,7 @@ struct WeightRead {
 }
 
 /// Runs `bench layer`.
-pub fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
     let LayerArgs {
         layers: args,
         device,

@@ -36,7 +36,7 @@ const MAX_PRINTED_KERNELS: usize = 12;
 
 /// The measured times of one phase, or of all.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct PhaseTimes {
+pub(crate) struct PhaseTimes {
     /// Time in kernels and copies, by the GPU's clock.
     pub gpu_seconds: f64,
     /// Time by the host's clock. Kernels that a phase leaves in the queue delay the next one.
@@ -53,7 +53,7 @@ struct KernelTimes {
 
 /// The measured times of one layer whose weights are resident.
 #[derive(Debug, Default, Serialize)]
-pub struct Measurement {
+pub(crate) struct Measurement {
     phases: BTreeMap<String, PhaseTimes>,
     pub total: PhaseTimes,
     /// The share of the wall time in which the GPU ran a kernel or a copy.
@@ -119,7 +119,7 @@ impl Measurement {
         }
     }
 
-    pub fn print(&self, out: &Out) {
+    pub(crate) fn print(&self, out: &Out) {
         let time = TimeRange::exact;
         out.field(
             "GPU busy",
@@ -160,7 +160,7 @@ impl Measurement {
 }
 
 /// A model of one group of layers that has been registered on a device.
-pub struct LayerOnGpu<D: Device> {
+pub(crate) struct LayerOnGpu<D: Device> {
     backend: CudaBackend<Metered<D>>,
     model: LoadedModel<NodeSuite, CudaBackend<Metered<D>>>,
     /// The number of layers that a proof covers.
@@ -169,7 +169,7 @@ pub struct LayerOnGpu<D: Device> {
 }
 
 impl<D: Device> LayerOnGpu<D> {
-    pub fn register_group(
+    pub(crate) fn register_group(
         device: D,
         sample: &SampleGroup,
         folder: TempDir,
@@ -216,7 +216,7 @@ impl<D: Device> LayerOnGpu<D> {
 
     /// Proves three times: to load the weights, to take the wall time, and to time each kernel,
     /// which slows the proof down.
-    pub fn measure(&self, size: SampleSize) -> Result<Measurement, Failure> {
+    pub(crate) fn measure(&self, size: SampleSize) -> Result<Measurement, Failure> {
         // The head is not proved, so any token will do.
         let text = &attempt(|| SampleText::new(&self.backend, &self.model, size))??;
         let device = self.backend.device();
@@ -293,7 +293,7 @@ fn open_gpu(out: &Out, home: &Home, name: &str) -> Result<Gpu, Failure> {
 }
 
 /// Runs `bench layer --device`.
-pub fn run(
+pub(crate) fn run(
     out: &Out,
     home: &Home,
     args: &RandomLayers,

@@ -14,20 +14,20 @@ use std::path::Path;
 
 /// The options of `model register` that change the cost of proofs most.
 #[derive(Clone, Copy, Debug, Default, Args)]
-pub struct LayoutArgs {
+pub(crate) struct LayoutArgs {
     /// Number of layer groups, as for `model register`.
     #[arg(long, value_name = "N")]
     pub groups: Option<NonZeroUsize>,
 }
 
 impl LayoutArgs {
-    pub fn options(self) -> RegisterOptions {
+    pub(crate) fn options(self) -> RegisterOptions {
         RegisterOptions::default().groups(self.groups.map(NonZeroUsize::get))
     }
 }
 
 /// Registers the integer model in `folder`, in place.
-pub fn register(
+pub(crate) fn register(
     out: &Out,
     home: &Home,
     options: &RegisterOptions,
@@ -44,6 +44,6 @@ pub fn register(
 }
 
 /// Says how a registration is divided, as in "16 groups".
-pub fn describe(model: &Registered) -> String {
+pub(crate) fn describe(model: &Registered) -> String {
     plural(model.groups().count(), "group")
 }

@@ -6,7 +6,7 @@
 //! time that it took. The forward pass and grinding (the proof of work before a challenge) are
 //! reported separately.
 
-pub mod args;
+pub(crate) mod args;
 mod continued;
 mod coordinator_cost;
 mod fit;
@@ -113,7 +113,7 @@ struct Row {
 }
 
 /// Runs `bench`.
-pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
     match &args.command {
         Some(BenchCommand::Layer(args)) => return layer::run(out, home, args),
         Some(BenchCommand::Register(args)) => return register::run(out, home, args),

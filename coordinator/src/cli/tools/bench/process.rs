@@ -13,21 +13,21 @@ use std::process::{Child, Command, Stdio};
 
 /// The resources that a process used.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Usage {
+pub(crate) struct Usage {
     pub name: String,
     pub core_seconds: f64,
     pub peak_memory_bytes: u64,
 }
 
 /// A child that is killed when this value is dropped.
-pub struct Process {
+pub(crate) struct Process {
     child: Child,
     usage: Usage,
 }
 
 /// Builds a command that runs this binary with `home` as its home folder. Allocations beyond
 /// `memory_cap` bytes fail.
-pub fn command(home: &Path, memory_cap: Option<u64>) -> Result<Command, Failure> {
+pub(crate) fn command(home: &Path, memory_cap: Option<u64>) -> Result<Command, Failure> {
     let limit = memory_cap
         .map(|bytes| format!("ulimit -d {} && ", bytes / 1024))
         .unwrap_or_default();
@@ -66,7 +66,7 @@ fn end_with_this_thread(command: &mut Command) {
 }
 
 /// Returns the command of a coordinator on loopback. It knows the model in `registration`, if any.
-pub fn coordinator_command(
+pub(crate) fn coordinator_command(
     home: &Path,
     memory_cap: Option<u64>,
     registration: Option<&Path>,
@@ -81,7 +81,7 @@ pub fn coordinator_command(
 }
 
 /// Copies a model's registration, without its weights and trees, into a new folder.
-pub fn copy_registration(model: &ModelFolder, folder: &Path) -> Result<(), Failure> {
+pub(crate) fn copy_registration(model: &ModelFolder, folder: &Path) -> Result<(), Failure> {
     std::fs::create_dir(folder)?;
     std::fs::copy(
         model.path.join(REGISTERED_FILE),
@@ -91,14 +91,14 @@ pub fn copy_registration(model: &ModelFolder, folder: &Path) -> Result<(), Failu
 }
 
 /// Creates a join token with the coordinator that runs in `home`.
-pub fn create_token(home: &Path, uses: u32) -> Result<String, Failure> {
+pub(crate) fn create_token(home: &Path, uses: u32) -> Result<String, Failure> {
     let mut create = command(home, None)?;
     create.args(["cluster", "token", "create", "--uses", &uses.to_string()]);
     Process::start("administrator", &mut create)?.read_text("token")
 }
 
 impl Process {
-    pub fn start(name: &str, command: &mut Command) -> Result<Self, Failure> {
+    pub(crate) fn start(name: &str, command: &mut Command) -> Result<Self, Failure> {
         Ok(Self {
             child: command.spawn()?,
             usage: Usage {
@@ -110,7 +110,7 @@ impl Process {
 
     /// Waits for the line of JSON that the process prints. Fails if the process reports an error or
     /// exits without one.
-    pub fn read_result(&mut self) -> Result<Value, Failure> {
+    pub(crate) fn read_result(&mut self) -> Result<Value, Failure> {
         let mut line = String::new();
         if let Some(stdout) = &mut self.child.stdout {
             BufReader::new(stdout).read_line(&mut line)?;
@@ -124,14 +124,14 @@ impl Process {
     }
 
     /// Like [`Self::read_result`], for one string of the result.
-    pub fn read_text(&mut self, key: &str) -> Result<String, Failure> {
+    pub(crate) fn read_text(&mut self, key: &str) -> Result<String, Failure> {
         let result = self.read_result()?;
         Ok(result[key].as_str().unwrap_or_default().to_owned())
     }
 
     /// Records the process's resource usage so far, which cannot be read after it exits. Returns
     /// whether it is still running.
-    pub fn sample_usage(&mut self) -> bool {
+    pub(crate) fn sample_usage(&mut self) -> bool {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id()))
             .unwrap_or_default();
         let peak_kib = status.lines().find_map(|line| {
@@ -149,19 +149,19 @@ impl Process {
     }
 
     /// Returns the bytes that the running process has written to files, if the system counts them.
-    pub fn written_bytes(&self) -> Option<u64> {
+    pub(crate) fn written_bytes(&self) -> Option<u64> {
         let counters = std::fs::read_to_string(format!("/proc/{}/io", self.child.id())).ok()?;
         counters
             .lines()
             .find_map(|line| line.strip_prefix("wchar:")?.trim().parse().ok())
     }
 
-    pub fn usage(&self) -> Usage {
+    pub(crate) fn usage(&self) -> Usage {
         self.usage.clone()
     }
 
     /// Kills the process without letting it clean up.
-    pub fn kill(&mut self) {
+    pub(crate) fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

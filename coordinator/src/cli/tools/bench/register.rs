@@ -27,7 +27,7 @@ const HEAD_DIM: u32 = 128;
 
 /// Arguments of `bench register`.
 #[derive(Debug, Args)]
-pub struct RegisterBenchArgs {
+pub(crate) struct RegisterBenchArgs {
     /// Model shape: a preset such as llama3-70b, or width,heads,kv_heads,head_dim,ffn such as
     /// 512,8,4,64,1536.
     #[arg(long, required_unless_present_any = ["width", "child"], conflicts_with = "width")]
@@ -73,7 +73,7 @@ struct Row {
 }
 
 /// Runs `bench register`.
-pub fn run(out: &Out, home: &Home, args: &RegisterBenchArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &RegisterBenchArgs) -> Result<(), Failure> {
     if let Some(checkpoint) = &args.child {
         out.json(&register_in_process(out, home, checkpoint)?);
         return Ok(());

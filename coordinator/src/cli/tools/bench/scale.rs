@@ -42,7 +42,7 @@ const SMALL_PROCESS_BYTES: u64 = 2_000_000_000;
 
 /// Arguments of `bench scale`.
 #[derive(Debug, Args)]
-pub struct ScaleArgs {
+pub(crate) struct ScaleArgs {
     /// Model shape: a preset name, or width,heads,kv_heads,head_dim,ffn. The weights are random,
     /// derived from a seed, and never stored.
     #[arg(long, required_unless_present = "model", conflicts_with = "model")]
@@ -86,7 +86,7 @@ pub struct ScaleArgs {
 }
 
 /// Runs `bench scale`.
-pub fn run(out: &Out, home: &Home, args: &ScaleArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &ScaleArgs) -> Result<(), Failure> {
     if args.kill && args.nodes < 2 {
         return Err(Failure::input("--kill needs at least two nodes"));
     }

@@ -15,7 +15,7 @@ use std::path::Path;
 const WEIGHT_SEED: u64 = 70;
 
 /// A registered model whose weights are derived from a seed.
-pub struct SeededModel {
+pub(crate) struct SeededModel {
     pub folder: ModelFolder,
     /// Whether an earlier run has built its trees.
     pub was_cached: bool,
@@ -23,7 +23,7 @@ pub struct SeededModel {
 
 impl SeededModel {
     /// Returns the weights of a model whose context has at least `tokens` tokens.
-    pub fn source(shape: &Shape, tokens: u32) -> RandomModel {
+    pub(crate) fn source(shape: &Shape, tokens: u32) -> RandomModel {
         RandomModel::int16(shape, WEIGHT_SEED)
             .with_context(tokens)
             .with_sampling()
@@ -31,7 +31,7 @@ impl SeededModel {
 
     /// Returns the model from its folder in `parent`, after registering it there if necessary. Its
     /// context has at least `tokens` tokens.
-    pub fn open_or_register(
+    pub(crate) fn open_or_register(
         out: &Out,
         home: &Home,
         shape: &Shape,

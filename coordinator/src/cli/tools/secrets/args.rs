@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 /// Subcommands of `secrets`.
 #[derive(Debug, Subcommand)]
-pub enum SecretsCommand {
+pub(crate) enum SecretsCommand {
     /// Encrypt a file with a passphrase or to recipients' public keys. The original file is not
     /// deleted.
     #[command(after_help = EXIT_CODES)]
@@ -56,7 +56,7 @@ pub enum SecretsCommand {
 
 /// The recipients to which a file is encrypted.
 #[derive(Debug, Args)]
-pub struct RecipientArgs {
+pub(crate) struct RecipientArgs {
     /// Encrypt to this age public key. Can be repeated [default: prompt for a passphrase].
     #[arg(long, value_name = "AGE1…", value_parser = parse_recipient)]
     pub recipient: Vec<String>,
@@ -64,7 +64,7 @@ pub struct RecipientArgs {
 
 /// An encrypted file and the key that decrypts it.
 #[derive(Debug, Args)]
-pub struct EncryptedFileArgs {
+pub(crate) struct EncryptedFileArgs {
     /// The encrypted file.
     pub file: PathBuf,
     /// Identity file from `age-keygen` with a recipient's secret key [default: OBELYSK_SECRETS_KEY,

@@ -15,7 +15,7 @@ static LOADED_SECRETS: RwLock<Option<Lookup>> = RwLock::new(None);
 
 /// Keeps the secrets available to commands. Dropping the guard wipes them.
 #[must_use]
-pub struct SecretsGuard {
+pub(crate) struct SecretsGuard {
     /// Keeps the same secrets available to the Starknet crate.
     #[cfg(feature = "starknet")]
     _starknet_guard: StarknetVariablesGuard,
@@ -34,7 +34,7 @@ impl Drop for SecretsGuard {
 ///
 /// # Errors
 /// Fails if the file cannot be decrypted or parsed.
-pub fn load(file: Option<&Path>) -> Result<Option<SecretsGuard>, Failure> {
+pub(crate) fn load(file: Option<&Path>) -> Result<Option<SecretsGuard>, Failure> {
     let Some(file) = file else { return Ok(None) };
     let lookup = load_values(file)?;
     #[cfg(feature = "starknet")]
@@ -49,7 +49,7 @@ pub fn load(file: Option<&Path>) -> Result<Option<SecretsGuard>, Failure> {
 }
 
 /// Returns the value of a variable from the environment, or else from the secrets file.
-pub fn variable(name: &str) -> Option<Zeroizing<String>> {
+pub(crate) fn variable(name: &str) -> Option<Zeroizing<String>> {
     let from_env = std::env::var(name)
         .ok()
         .map(Zeroizing::new)
@@ -58,7 +58,7 @@ pub fn variable(name: &str) -> Option<Zeroizing<String>> {
 }
 
 /// Returns the value of a variable from the secrets file, ignoring the environment.
-pub fn from_file(name: &str) -> Option<Zeroizing<String>> {
+pub(crate) fn from_file(name: &str) -> Option<Zeroizing<String>> {
     let secrets = LOADED_SECRETS
         .read()
         .unwrap_or_else(PoisonError::into_inner);

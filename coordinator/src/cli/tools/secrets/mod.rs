@@ -4,8 +4,8 @@
 //! Decrypted values go only to the code that requests them. This module adds them to no process's
 //! environment and puts them into no message.
 
-pub mod args;
-pub mod loaded;
+pub(crate) mod args;
+pub(crate) mod loaded;
 mod variables;
 
 use crate::cli::common::encryption::{
@@ -49,7 +49,7 @@ const SECRET_VARIABLE_PREFIXES: [&str; 12] = [
 
 /// Builds a command for an external program, with Obelysk's own secrets removed from the inherited
 /// environment.
-pub fn command_without_secrets(program: &str) -> std::process::Command {
+pub(crate) fn command_without_secrets(program: &str) -> std::process::Command {
     let mut command = std::process::Command::new(program);
     for (name, _) in std::env::vars_os() {
         if SECRET_VARIABLE_PREFIXES
@@ -63,7 +63,7 @@ pub fn command_without_secrets(program: &str) -> std::process::Command {
 }
 
 /// Runs `secrets …`.
-pub fn run(out: &Out, command: &SecretsCommand) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, command: &SecretsCommand) -> Result<(), Failure> {
     match command {
         SecretsCommand::Encrypt {
             file,
@@ -90,7 +90,7 @@ pub fn run(out: &Out, command: &SecretsCommand) -> Result<(), Failure> {
 }
 
 /// Decrypts a secrets file and returns a function that looks up its values by name.
-pub fn load_values(
+pub(crate) fn load_values(
     file: &Path,
 ) -> Result<impl Fn(&str) -> Option<Zeroizing<String>> + use<>, Failure> {
     let variables = read_variables(&EncryptedFileArgs {

@@ -5,11 +5,11 @@ use zeroize::Zeroizing;
 
 /// The variables that a file defines. Their values are wiped on drop.
 #[derive(Default)]
-pub struct Variables(Vec<(String, Zeroizing<String>)>);
+pub(crate) struct Variables(Vec<(String, Zeroizing<String>)>);
 
 /// The reason why a file cannot be parsed. Lines are numbered from 1.
 #[derive(Debug, thiserror::Error)]
-pub enum ParseError {
+pub(crate) enum ParseError {
     #[error(transparent)]
     NotText(#[from] TextError),
     #[error("line {line} has no `=`: lines are NAME=VALUE")]
@@ -26,7 +26,7 @@ impl Variables {
     /// # Errors
     /// Fails on invalid encoding or syntax. The message gives the number of an invalid line, but
     /// never its content.
-    pub fn parse(bytes: &[u8]) -> Result<Self, ParseError> {
+    pub(crate) fn parse(bytes: &[u8]) -> Result<Self, ParseError> {
         let text = Zeroizing::new(decode_text(bytes)?.into_owned());
         let mut variables = Self::default();
         for (number, line) in
@@ -58,12 +58,12 @@ impl Variables {
     }
 
     /// Returns the variable names in file order.
-    pub fn names(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(|(name, _)| &name[..])
     }
 
     /// Returns the last value assigned to `name`, which is matched case-insensitively.
-    pub fn get(&self, name: &str) -> Option<&Zeroizing<String>> {
+    pub(crate) fn get(&self, name: &str) -> Option<&Zeroizing<String>> {
         self.0
             .iter()
             .rev()

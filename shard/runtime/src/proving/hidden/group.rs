@@ -175,7 +175,7 @@ impl GroupPermit {
             return Err(HiddenError::Forbidden);
         }
         let open = |(share, segment): (Share, usize)| {
-            SegmentPermit::new(folder, registered, &share.job, Some(&share), segment)
+            SegmentPermit::new(folder, registered, &share, segment)
         };
         Ok(Self {
             folder: folder.to_owned(),

@@ -24,15 +24,15 @@ pub use share::Share;
 
 use super::job_bytes::{JobSpec, Permit};
 use crate::models::model_folder::{ModelFolder, ModelFolderError};
+use crate::ungrouped::modes;
 use crate::{NodeBackend, NodeSuite};
 use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_model::{StoredModel, WeightSource};
 use obelysk_net::models::key_file;
-use obelysk_protocol::circuit::{PublicInput, segment_count};
+use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::groups::Groups;
-use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
@@ -124,13 +124,6 @@ pub enum HiddenError {
         .0.display()
     )]
     NoKeys(PathBuf),
-    /// The permit has no grants, so using it needs the model's secret, which this node does not
-    /// have.
-    #[error(
-        "this proof was requested by an earlier release, which assumes that every node has the \
-         model's secret: upgrade the client"
-    )]
-    Ungranted,
     /// The operating system's random number generator failed.
     #[error("the operating system's random number generator failed")]
     Random,
@@ -276,31 +269,18 @@ pub(crate) struct SegmentPermit {
 }
 
 impl SegmentPermit {
-    /// Derives the secrets from the segment's share (the job with only that segment's keys) or, if
-    /// the permit has no grants, from the whole job and the model's secret.
+    /// Opens a segment's share, the job with only that segment's keys.
     pub(crate) fn new(
         folder: &Path,
         registered: &Registered,
-        job: &JobSpec,
-        share: Option<&Share>,
+        share: &Share,
         segment: usize,
     ) -> Result<Self, HiddenError> {
         let secret = segment_secret(folder, registered, segment)?;
-        if let Some(share) = share {
-            return Ok(Self {
-                keys: share.open(registered, &secret)?,
-                secret,
-            });
-        }
-        if job.permit.is_none() {
-            return Err(HiddenError::Forbidden);
-        }
-        let path = Some(folder.join(SECRET_FILE))
-            .filter(|path| path.exists())
-            .ok_or(HiddenError::Ungranted)?;
-        let keys = permitted_keys(&read_key(&path)?, registered, job)?
-            .for_segment(segment, segment_count(&registered.descriptor));
-        Ok(Self { secret, keys })
+        Ok(Self {
+            keys: share.open(registered, &secret)?,
+            secret,
+        })
     }
 }
 
@@ -585,7 +565,6 @@ pub(crate) struct HiddenProver<B> {
     model: StoredModel,
     dir: PathBuf,
     secret: Key,
-    counter: ProofCounter,
 }
 
 impl<B: Backend> HiddenProver<B> {
@@ -598,65 +577,30 @@ impl<B: Backend> HiddenProver<B> {
     ) -> Result<Self, ModelFolderError> {
         let to_error = |e: HiddenError| ModelFolderError::Hidden(e.to_string());
         let secret = read_key(&folder.path.join(SECRET_FILE)).map_err(to_error)?;
-        let counter = ProofCounter::for_model(folder)
-            .ok_or_else(|| to_error(HiddenError::Damaged(folder.path.clone())))?;
         Ok(Self {
             backend,
             registered: folder.registered.clone(),
             model,
             dir: folder.path.clone(),
             secret,
-            counter,
         })
     }
+}
 
-    fn prover(&self) -> HidingProver<'_, B> {
-        HidingProver {
+impl<B: Backend> super::local_prover::Prover for HiddenProver<B> {
+    fn prove(&self, spec: &JobSpec, progress: &Progress<'_>) -> Result<(Proof, Phases), JobError> {
+        check_supported(&self.registered, spec.mode)?;
+        let keys = permitted_keys(&self.secret, &self.registered, spec)
+            .map_err(|e| JobError::Counted(e.to_string()))?;
+        let prover = HidingProver {
             backend: &self.backend,
             registered: &self.registered,
             model: &self.model,
             dir: &self.dir,
             secret: &self.secret,
-        }
-    }
-}
-
-impl<B: Backend> super::local_prover::Prover for HiddenProver<B> {
-    fn prove(
-        &self,
-        input: &PublicInput,
-        mode: Mode,
-        progress: &Progress<'_>,
-    ) -> Result<(Proof, Phases), JobError> {
-        check_supported(&self.registered, mode as u8)?;
-        let to_error = |e: HiddenError| JobError::Counted(e.to_string());
-        self.counter.increment().map_err(to_error)?;
-        self.prover().prove_with_mode::<NodeSuite>(
-            input,
-            mode,
-            &random_key().map_err(to_error)?,
-            progress,
-        )
-    }
-
-    fn prove_job(
-        &self,
-        job: &JobSpec,
-        mode: Mode,
-        progress: &Progress<'_>,
-    ) -> Result<(Proof, Phases), JobError> {
-        if job.permit.is_none() {
-            return self.prove(&job.input(), mode, progress);
-        }
-        check_supported(&self.registered, mode as u8)?;
-        // The permit's keys are valid only for the mode that the job names.
-        if job.mode != mode as u8 {
-            return Err(JobError::Counted(HiddenError::Forbidden.to_string()));
-        }
-        let keys = permitted_keys(&self.secret, &self.registered, job)
-            .map_err(|e| JobError::Counted(e.to_string()))?;
-        self.prover()
-            .prove_with_keys_and_mode::<NodeSuite>(&job.input(), mode, &keys, progress)
+        };
+        let mode = modes::of_spec(spec)?;
+        prover.prove_with_keys_and_mode::<NodeSuite>(&spec.input(), mode, &keys, progress)
     }
 }
 

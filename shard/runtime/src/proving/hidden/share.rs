@@ -69,10 +69,8 @@ impl Share {
         grant: Grant,
     ) -> Self {
         let job = JobSpec {
-            ids: job.ids.clone(),
-            sequences: job.sequences.clone(),
-            permit: None,
-            ..*job
+            lists: job.lists.clone(),
+            ..JobSpec::new(job.model, job.mode, job.ids.clone(), job.sequences.clone())
         };
         let edges = permit.shared.edges(segment as usize, segments);
         Self {
@@ -132,7 +130,7 @@ impl Share {
             return refuse("it was written by another release");
         }
         let length = reader.count(rest.len()).map_err(&to_error)?;
-        let job = JobSpec::decode(reader.take(length).map_err(&to_error)?)?;
+        let job = JobSpec::decode_own(reader.take(length).map_err(&to_error)?)?;
         let number = reader.u64().map_err(&to_error)?;
         let segment = reader.u32().map_err(&to_error)?;
         let ticket = reader.digest().map_err(&to_error)?;

@@ -40,7 +40,6 @@ use obelysk_net::service::task_jobs::{self, Registration};
 use obelysk_net::service::tasks::Request;
 use obelysk_net::service::{Dialer, catalog};
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
-use obelysk_shard::registration::Codewords;
 use obelysk_wire::BlobRef;
 use pipeline::Pipeline;
 pub(crate) use request::DEFAULT_TIMEOUT;
@@ -81,8 +80,8 @@ impl<'a> Options<'a> {
         name: &'a str,
         chosen: &RegisterOptions,
     ) -> Result<Self, Error> {
-        if chosen.row_log.is_some() || chosen.codewords != Codewords::Recomputed {
-            let reason = "a cluster supports neither --row-log nor stored codewords";
+        if chosen.row_log.is_some() {
+            let reason = "a cluster does not support --row-log";
             return Err(RegistrationError::NotOnCluster(format!(
                 "{reason}: {REGISTER_LOCALLY_HINT}"
             ))

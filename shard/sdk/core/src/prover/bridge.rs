@@ -5,7 +5,7 @@ use crate::{Error, Home, Inference, Job, Model, Proof, Prover};
 use obelysk_runtime::host::Host;
 use obelysk_runtime::inference::score::MeasuredBatch;
 use obelysk_runtime::models::model_folder::ModelFolder;
-use obelysk_runtime::proving::job_bytes::JobSpec;
+use obelysk_runtime::proving::job;
 use obelysk_runtime::proving::nodes::Nodes;
 use std::sync::Arc;
 
@@ -36,11 +36,12 @@ impl Inference {
 }
 
 impl Job<'_> {
-    /// Uses up a proof of hidden weights now. Returns the specification with its permit, which
-    /// [`Prover::prove_spec`] can submit again without using up another.
+    /// Uses up a proof of hidden weights now. Returns the job with its permit, which
+    /// [`Prover::run_permitted`] can run again without using up another.
     #[doc(hidden)]
-    pub fn into_permitted_spec(self) -> Result<JobSpec, Error> {
-        self.permitted_spec()
+    pub fn into_permitted(mut self) -> Result<job::Job, Error> {
+        self.job.permit(&self.model.folder)?;
+        Ok(self.job)
     }
 }
 
@@ -51,20 +52,22 @@ impl Prover {
         self.reporter.0 = host;
     }
 
-    /// Proves the result of [`Job::into_permitted_spec`] on nodes, and verifies the proof.
+    /// Runs the result of [`Job::into_permitted`].
     #[doc(hidden)]
-    pub fn prove_spec(
+    pub fn run_permitted(
         &mut self,
         model: &Model,
-        spec: &JobSpec,
+        job: job::Job,
         priority: u8,
     ) -> Result<Proof, Error> {
-        self.run(
+        let job = Job {
+            prover: self,
             model,
-            &model.folder,
-            super::job::Work::Whole(spec),
+            job,
+            products: None,
             priority,
-            1,
-        )
+            gpus_per_segment: 1,
+        };
+        job.run()
     }
 }

@@ -59,7 +59,8 @@ impl Cluster {
         })
     }
 
-    /// Selects where completions are generated. The default is [`GenerateOn::Cluster`].
+    /// Selects where completions are generated, and where a [`Prover`](crate::Prover) scores them.
+    /// The default is [`GenerateOn::Cluster`].
     #[must_use]
     pub fn generate_on(mut self, side: GenerateOn) -> Self {
         self.remote = self.remote.map(|remote| remote.with_generate_on(side));
@@ -124,7 +125,8 @@ impl Cluster {
         model: &Model,
         completions: &[GivenCompletion],
     ) -> Result<Inference, Error> {
-        model.score_on(completions, Some(self))
+        let cluster = self.clone().generate_on(GenerateOn::Auto);
+        model.score_on(completions, Some(&cluster))
     }
 
     /// Like [`Model::prove_with`], but on the cluster's nodes. The proof has the same bytes.

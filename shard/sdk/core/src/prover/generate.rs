@@ -99,8 +99,8 @@ impl Prover {
         })
     }
 
-    /// Measures completions from any source: on the prover's devices, or on the cluster if this
-    /// machine lacks the weights.
+    /// Measures completions from any source: on the prover's devices, or on the cluster if
+    /// [`Cluster::generate_on`] selects it.
     ///
     /// # Errors
     /// [`Error::Cluster`], [`Error::GpuFailed`], or an error of [`Self::check_scoring`] or [`Model::score`].

@@ -1,54 +1,40 @@
-//! Turns an inference into a proof: plans the job, then runs it in this process or on nodes.
+//! Turns an inference into a proof: plans the job, and chooses the executor that runs it.
 
 use crate::error::RequestError;
 use crate::{DetachedJob, Error, Inference, Model, Proof, ProveOptions, Prover, PublicInput};
 use obelysk_gates::compressed::Statement;
 use obelysk_model::infer::products::ProductCache;
-use obelysk_net::identity::Id;
 use obelysk_net::usage;
 use obelysk_protocol::circuit::padded::Class;
 use obelysk_runtime::cluster::remote;
 use obelysk_runtime::inference::products;
 use obelysk_runtime::models::model_folder::ModelFolder;
-use obelysk_runtime::proving::chain_job::{self, ChainJob, Conflict};
+use obelysk_runtime::proving::chain::{self, Conflict};
 use obelysk_runtime::proving::device::min_gpus_per_segment;
-use obelysk_runtime::proving::job_bytes::JobSpec;
-use obelysk_runtime::proving::nodes::Nodes as _;
-use obelysk_runtime::proving::prove::{self, DevicePlan, PendingJob};
-use obelysk_runtime::ungrouped::modes::JobMode;
+use obelysk_runtime::proving::executor::Executor;
+use obelysk_runtime::proving::in_process::DevicePlan;
+use obelysk_runtime::proving::job;
+use obelysk_runtime::proving::nodes::Nodes;
+use obelysk_runtime::ungrouped::modes::{JobMode, check_nodes_can_prove};
 use std::sync::{Arc, PoisonError};
 
 /// A proof that has passed every check but is not yet started, from [`Prover::plan`]. Dropping it
 /// does not use up a proof of hidden weights.
 #[must_use]
 pub struct Job<'a> {
-    prover: &'a mut Prover,
-    model: &'a Model,
-    pending: Pending,
-    products: Option<Arc<ProductCache>>,
-    pub(super) mode: JobMode,
-    priority: u8,
-    hides_text: bool,
-    gpus_per_segment: usize,
-}
-
-enum Pending {
-    Whole(Box<PendingJob>),
-    Continued(Box<ChainJob>),
-}
-
-/// A job that has its permit, if it needs one.
-#[derive(Clone, Copy)]
-pub(super) enum Work<'a> {
-    Whole(&'a JobSpec),
-    Continued(&'a ChainJob),
+    pub(super) prover: &'a mut Prover,
+    pub(super) model: &'a Model,
+    pub(super) job: job::Job,
+    pub(super) products: Option<Arc<ProductCache>>,
+    pub(super) priority: u8,
+    pub(super) gpus_per_segment: usize,
 }
 
 impl std::fmt::Debug for Job<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Job")
             .field("model", self.model)
-            .field("mode", &self.mode)
+            .field("mode", &self.job.mode())
             .finish_non_exhaustive()
     }
 }
@@ -109,7 +95,7 @@ impl Prover {
             }
         }
         if options.is_continued() {
-            chain_job::check(&model.folder, options.parent_checkpoint(model))?;
+            chain::check(&model.folder, options.parent_checkpoint(model))?;
             let conflicts = [
                 (options.hide.is_some(), Conflict::HiddenText),
                 (
@@ -121,10 +107,10 @@ impl Prover {
                 return Err(conflict.into());
             }
         }
-        prove::check_hiding(&model.folder, options.hide, is_sampled)?;
+        job::check_hiding(&model.folder, options.hide, is_sampled)?;
         self.local_nodes()?;
         if self.proves_on_nodes() {
-            prove::check_nodes_can_prove(registered, mode.into())?;
+            check_nodes_can_prove(registered, mode.into())?;
         }
         Ok(mode)
     }
@@ -148,87 +134,37 @@ impl Prover {
         let late = self.measure_generated(model, inference)?;
         let measured = late.as_ref().unwrap_or(&inference.measured);
         let folder = &model.folder;
-        let pending = if options.is_continued() {
+        let job = if options.is_continued() {
             let parent = options.parent_checkpoint(model);
-            let job = ChainJob::new(folder, measured, parent, options.link_tokens)?;
-            Pending::Continued(Box::new(job))
+            job::Job::continued(folder, measured, parent, options.link_tokens)?
+        } else if options.padded {
+            job::Job::new(folder, measured, mode, options.hide)?.padded(folder)?
         } else {
-            let tokens = inference.measured.tokens.clone();
-            let mut job = PendingJob::new(folder, tokens, &measured.lists, mode, options.hide)?;
-            if options.padded {
-                job = job.padded(folder)?;
-            }
-            Pending::Whole(Box::new(job))
+            job::Job::new(folder, measured, mode, options.hide)?
         };
         self.link_gpus()?;
-        let gpus_per_segment = match &pending {
-            Pending::Whole(job) => {
-                min_gpus_per_segment(folder, job.spec(), &self.lock_gpus().gpus, self.split)?
-            }
+        let gpus_per_segment = match job.chain() {
             // Links are cut to fit the GPUs, so they need no splitting.
-            Pending::Continued(_) => self.split.unwrap_or(1) as usize,
+            Some(_) => self.split.unwrap_or(1) as usize,
+            None => min_gpus_per_segment(folder, job.spec(), &self.lock_gpus().gpus, self.split)?,
         };
         Ok(Job {
             prover: self,
             model,
-            pending,
+            job,
             products: inference.products.clone(),
-            mode,
             priority: options.priority,
-            hides_text: options.hide.is_some(),
             gpus_per_segment,
         })
     }
 
-    /// Proves on nodes or in this process, and verifies the proof. `folder` is the model's, with the
-    /// inference's products.
-    pub(super) fn run(
-        &mut self,
-        model: &Model,
-        folder: &ModelFolder,
-        work: Work<'_>,
-        priority: u8,
-        gpus_per_segment: usize,
-    ) -> Result<Proof, Error> {
-        let host = self.reporter.host();
-        let nodes = match self.local_nodes()? {
-            Some((extension, home)) => {
-                Some((extension.start_nodes(host, &home.folder, folder, self.nodes)?).into())
-            }
-            None => self.existing_nodes(),
+    /// Returns the nodes that prove, after starting them if they are local. Without any, this process proves.
+    fn start_nodes(&self, model: &ModelFolder) -> Result<Option<Arc<dyn Nodes>>, Error> {
+        let Some((extension, home)) = self.local_nodes()? else {
+            return Ok(self.existing_nodes());
         };
-        let gpus = self.gpus.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let mut devices = || DevicePlan {
-            gpus: std::mem::take(&mut gpus.gpus),
-            gpus_per_segment,
-            gpu_only: self.gpu_only,
-        };
-        match work {
-            Work::Continued(job) => {
-                let (proved, chain) = match nodes {
-                    Some(nodes) => job.prove_on_nodes(host, folder, &*nodes, priority)?,
-                    None => job.prove(host, folder, devices(), &mut self.states)?,
-                };
-                let mode = JobMode::choose(None, &folder.registered);
-                Ok(Proof::continued(
-                    proved,
-                    chain,
-                    job.token_ids().to_vec(),
-                    mode,
-                ))
-            }
-            Work::Whole(spec) => {
-                let mode = JobMode::choose(JobMode::from_id(spec.mode), &folder.registered);
-                let Some(nodes) = nodes else {
-                    let proved = prove::prove_in_process(host, folder, spec, devices())?;
-                    return Ok(Proof::new(model, proved, spec, mode));
-                };
-                let result = nodes.run(host, folder, &spec.clone().into(), priority)?;
-                let job = self.cluster.is_some().then_some(Id(result.job));
-                let proved = prove::accept_from_cluster(folder, spec, result)?;
-                Ok(Proof::new(model, proved, spec, mode).of_job(job))
-            }
-        }
+        let nodes = extension.start_nodes(self.reporter.host(), &home.folder, model, self.nodes)?;
+        Ok(Some(nodes.into()))
     }
 }
 
@@ -236,10 +172,7 @@ impl Job<'_> {
     /// Returns what the proof will state, from which its size and fees follow.
     #[must_use]
     pub fn input(&self) -> PublicInput {
-        match &self.pending {
-            Pending::Whole(job) => job.spec().input(),
-            Pending::Continued(job) => job.input(),
-        }
+        self.job.spec().input()
     }
 
     /// Returns the least number of this machine's GPUs that share a segment, if they prove.
@@ -257,9 +190,10 @@ impl Job<'_> {
     /// # Errors
     /// Fails if the weights are missing, their proofs are used up, or a device or the cluster
     /// fails.
-    pub fn run(self) -> Result<Proof, Error> {
+    pub fn run(mut self) -> Result<Proof, Error> {
         let Self { prover, model, .. } = self;
         let folder = &model.folder;
+        self.job.permit(folder)?;
         let new_cache = || {
             let open = || products::for_inference(&folder.registered, &folder.path);
             (prover.retains_products && prover.cluster.is_none())
@@ -270,20 +204,35 @@ impl Job<'_> {
             .clone()
             .with_products(self.products.or_else(new_cache));
         let cpu_before = usage::cpu_time();
-        let starts_nodes = prover.local_nodes()?.is_some();
-        let mut run = |work| prover.run(model, folder, work, self.priority, self.gpus_per_segment);
-        let spec;
-        let mut proof = match self.pending {
-            Pending::Continued(ref job) => run(Work::Continued(job))?,
-            Pending::Whole(job) => {
-                spec = job.into_permitted_spec(folder)?;
-                run(Work::Whole(&spec))?
+        let nodes = prover.start_nodes(folder)?;
+        let executor = match &nodes {
+            Some(nodes) => Executor::Nodes {
+                nodes: &**nodes,
+                priority: self.priority,
+            },
+            None => {
+                let open = prover
+                    .gpus
+                    .get_mut()
+                    .unwrap_or_else(PoisonError::into_inner);
+                let devices = DevicePlan {
+                    gpus: std::mem::take(&mut open.gpus),
+                    gpus_per_segment: self.gpus_per_segment,
+                    gpu_only: prover.gpu_only,
+                };
+                let states = &mut prover.states;
+                Executor::InProcess { devices, states }
             }
         };
-        if starts_nodes {
+        let mut proved = executor.run(prover.reporter.host(), folder, &self.job)?;
+        drop(nodes);
+        if prover.local_nodes()?.is_some() {
             // The nodes have reported their own time, and their coordinator ran in this process.
-            proof.add_cpu_time(usage::cpu_time() - cpu_before);
+            proved.cost.core_seconds += (usage::cpu_time() - cpu_before).as_secs_f64();
         }
+        // Only a running cluster still knows the job.
+        proved.id = proved.id.filter(|_| prover.cluster.is_some());
+        let mut proof = Proof::new(model, &self.job, proved);
         let layers = folder.registered.descriptor.layer_count();
         let cache = folder.product_cache();
         proof.times_multiplied = cache.map(|cache| cache.take_times_multiplied(layers));
@@ -296,24 +245,18 @@ impl Job<'_> {
     /// # Errors
     /// [`Error::Request`] without a cluster, with hidden text or for a continued proof, and [`Error::Cluster`] if the
     /// coordinator cannot be reached or refuses the job.
-    pub fn detach(self) -> Result<DetachedJob, Error> {
-        let Some(cluster) = self.prover.cluster.clone() else {
+    pub fn detach(mut self) -> Result<DetachedJob, Error> {
+        let Some(cluster) = &self.prover.cluster else {
             return Err(RequestError::DetachWithoutCluster.into());
         };
-        if self.hides_text {
+        if self.job.hides_text() {
             return Err(RequestError::DetachHiddenText.into());
         }
-        let reporter = self.prover.reporter.clone();
-        let priority = self.priority;
-        let spec = self.permitted_spec()?;
-        cluster.jobs.detach(reporter.host(), &spec, priority)
-    }
-
-    /// Returns the specification of a job that can be submitted later, with its permit.
-    pub(super) fn permitted_spec(self) -> Result<JobSpec, Error> {
-        match self.pending {
-            Pending::Whole(job) => job.into_permitted_spec(&self.model.folder),
-            Pending::Continued(_) => Err(Conflict::Detach.into()),
+        if self.job.chain().is_some() {
+            return Err(Conflict::Detach.into());
         }
+        self.job.permit(&self.model.folder)?;
+        let host = self.prover.reporter.host();
+        cluster.jobs.detach(host, self.job.spec(), self.priority)
     }
 }

@@ -10,7 +10,7 @@ use obelysk_runtime::cluster::remote;
 use obelysk_runtime::inference::generate::Tokens;
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_runtime::proving::hidden::ProofCounter;
-use obelysk_runtime::proving::prove;
+use obelysk_runtime::text::encoder_input;
 
 impl Model {
     /// Returns whether the weights are on this machine, and not only the registration.
@@ -123,7 +123,7 @@ impl Model {
         if self.is_decoder() {
             return Err(RequestError::NotAnEncoder.into());
         }
-        self.encoder_ids(prove::encode_text(&self.folder, text)?)
+        self.encoder_ids(encoder_input::encode_text(&self.folder, text)?)
     }
 
     /// Tokenises two texts for a classifier or a reranker. Proving them computes the scores, which
@@ -132,7 +132,7 @@ impl Model {
     /// # Errors
     /// Fails if the model is no classifier or has no tokenizer, or if the texts are too long.
     pub fn pair_input(&self, text: &str, text_pair: &str) -> Result<Inference, Error> {
-        self.encoder_ids(prove::encode_pair(&self.folder, text, text_pair)?)
+        self.encoder_ids(encoder_input::encode_pair(&self.folder, text, text_pair)?)
     }
 
     /// Like [`Self::encoder_input`], for token ids. They should include the special tokens.
@@ -143,7 +143,7 @@ impl Model {
         if self.is_decoder() {
             return Err(RequestError::NotAnEncoder.into());
         }
-        prove::check_encoder_input(&self.folder, &ids)?;
+        encoder_input::check_encoder_input(&self.folder, &ids)?;
         // Without its head, a classifier would give a proof but no label.
         ModelFiles::of(&self.folder).classifier()?;
         Ok(Inference::exact(

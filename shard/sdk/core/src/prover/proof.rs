@@ -4,13 +4,13 @@ use crate::{
     Checkpoint, Classification, DeviceChoice, Error, HiddenParts, JobId, Model, Parent, PhaseTime,
     TextOpening,
 };
+use obelysk_net::identity::Id;
 use obelysk_protocol::circuit::padded::unpadded;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_runtime::models::home::write_private;
-use obelysk_runtime::proving::chain_job::ChainSummary;
-use obelysk_runtime::proving::job_bytes::JobSpec;
-use obelysk_runtime::proving::prove::ProofWithCost;
+use obelysk_runtime::proving::executor::ProvedJob;
+use obelysk_runtime::proving::job::Job;
 use obelysk_runtime::text::hidden_text;
 use obelysk_runtime::ungrouped::modes::JobMode;
 use std::path::{Path, PathBuf};
@@ -162,14 +162,12 @@ impl ProveOptions {
 #[derive(Clone)]
 pub struct Proof {
     /// The proof's bytes and the cost of making it.
-    proved: ProofWithCost,
+    proved: ProvedJob,
     opening: Option<TextOpening>,
     pub(super) mode: JobMode,
     token_ids: Vec<u32>,
     classification: Option<Classification>,
-    job: Option<JobId>,
     pub(super) times_multiplied: Option<Vec<f64>>,
-    chain: Option<ChainSummary>,
 }
 
 impl std::fmt::Debug for Proof {
@@ -181,54 +179,27 @@ impl std::fmt::Debug for Proof {
 }
 
 impl Proof {
-    pub(crate) fn new(model: &Model, proved: ProofWithCost, spec: &JobSpec, mode: JobMode) -> Self {
+    pub(super) fn new(model: &Model, job: &Job, proved: ProvedJob) -> Self {
+        let spec = job.spec();
         // The proof has been verified, wherever it was made.
         let read = || Header::read(&mut Reader::new(&proved.proof)).ok();
         let header = (!model.is_decoder()).then(read).flatten();
         Self {
             classification: header.and_then(|header| model.text_decoder().classify(&header.output)),
             proved,
-            mode,
+            mode: job.mode(),
             token_ids: unpadded(&spec.input())
                 .map(|it| it.ids.clone())
                 .unwrap_or_default(),
             opening: spec.text().cloned(),
-            job: None,
             times_multiplied: None,
-            chain: None,
         }
-    }
-
-    pub(super) const fn continued(
-        proved: ProofWithCost,
-        chain: ChainSummary,
-        token_ids: Vec<u32>,
-        mode: JobMode,
-    ) -> Self {
-        Self {
-            proved,
-            opening: None,
-            mode,
-            token_ids,
-            classification: None,
-            job: None,
-            times_multiplied: None,
-            chain: Some(chain),
-        }
-    }
-
-    pub(super) fn add_cpu_time(&mut self, time: Duration) {
-        self.proved.core_seconds += time.as_secs_f64();
-    }
-
-    pub(super) fn of_job(self, job: Option<JobId>) -> Self {
-        Self { job, ..self }
     }
 
     /// Returns the id of the job, if a running cluster made the proof.
     #[must_use]
     pub fn job(&self) -> Option<JobId> {
-        self.job
+        self.proved.id.map(Id)
     }
 
     /// Returns the bytes of the proof, as `obelysk prove` writes them.
@@ -246,19 +217,19 @@ impl Proof {
     /// Returns the wall-clock time of proving, without loading the weights.
     #[must_use]
     pub fn proving_time(&self) -> Duration {
-        duration(self.proved.seconds)
+        duration(self.proved.cost.seconds)
     }
 
     /// Returns the CPU time of this process and all nodes.
     #[must_use]
     pub fn cpu_time(&self) -> Duration {
-        duration(self.proved.core_seconds)
+        duration(self.proved.cost.core_seconds)
     }
 
     /// Returns the largest resident memory of any one process.
     #[must_use]
     pub fn peak_memory_bytes(&self) -> u64 {
-        self.proved.peak_memory_bytes
+        self.proved.cost.peak_memory_bytes
     }
 
     /// Returns how often this machine's CPU multiplied each layer, and then the head. It is 1 unless
@@ -271,13 +242,13 @@ impl Proof {
     /// Returns the number of nodes that contributed, or 0 for a proof made in this process.
     #[must_use]
     pub fn nodes(&self) -> usize {
-        self.proved.nodes
+        self.proved.cost.nodes
     }
 
     /// Returns the time of each phase. Their names are for display, and may change.
     #[must_use]
     pub fn phases(&self) -> &[PhaseTime] {
-        &self.proved.phases
+        &self.proved.cost.phases
     }
 
     /// Returns the token ids that the proof states. A hidden token is
@@ -291,13 +262,14 @@ impl Proof {
     /// [parent](ProveOptions::parent).
     #[must_use]
     pub fn checkpoint(&self) -> Option<&Checkpoint> {
-        self.chain.as_ref().map(|chain| &chain.checkpoint)
+        self.proved.chain.as_ref().map(|chain| &chain.checkpoint)
     }
 
     /// Returns the number of the prompt's tokens that the proof inherits from its parent.
     #[must_use]
     pub fn inherited_tokens(&self) -> usize {
-        self.chain
+        self.proved
+            .chain
             .as_ref()
             .map_or(0, |chain| chain.inherited_tokens)
     }
@@ -306,19 +278,19 @@ impl Proof {
     /// not count, because it never passes through the model.
     #[must_use]
     pub fn new_tokens(&self) -> Option<usize> {
-        self.chain.as_ref().map(|chain| chain.new_tokens)
+        self.proved.chain.as_ref().map(|chain| chain.new_tokens)
     }
 
     /// Returns the number of links of a continued proof.
     #[must_use]
     pub fn links(&self) -> Option<usize> {
-        self.chain.as_ref().map(|chain| chain.links)
+        self.proved.chain.as_ref().map(|chain| chain.links)
     }
 
     /// Returns the reason why a continued proof inherits nothing, for display.
     #[must_use]
     pub fn why_not_inherited(&self) -> Option<&str> {
-        self.chain.as_ref()?.why_not_inherited
+        self.proved.chain.as_ref()?.why_not_inherited
     }
 
     /// Returns the label and scores of a classifier or a reranker.

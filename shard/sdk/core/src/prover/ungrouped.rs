@@ -17,7 +17,7 @@ impl Job<'_> {
     /// Returns the proof mode.
     #[must_use]
     pub fn mode(&self) -> Mode {
-        self.mode.into()
+        self.job.mode().into()
     }
 }
 

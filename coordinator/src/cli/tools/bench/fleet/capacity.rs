@@ -12,18 +12,18 @@ use std::fmt;
 
 /// A range of tokens a second.
 #[derive(Clone, Copy, Serialize)]
-pub struct TokenRate {
+pub(crate) struct TokenRate {
     pub low: f64,
     pub high: f64,
 }
 
 impl TokenRate {
-    pub fn time_for(self, tokens: f64) -> TimeRange {
+    pub(crate) fn time_for(self, tokens: f64) -> TimeRange {
         TimeRange::new(tokens / self.high, tokens / self.low)
     }
 
     /// Writes a rate with at least two significant digits.
-    pub fn format(rate: f64) -> String {
+    pub(crate) fn format(rate: f64) -> String {
         let decimals = (1.0 - rate.log10().floor()).clamp(0.0, 6.0) as usize;
         format!("{rate:.decimals$}")
     }
@@ -38,7 +38,7 @@ impl fmt::Display for TokenRate {
 
 /// The work of a fleet that has `--in-flight` requests at all times.
 #[derive(Serialize)]
-pub struct Capacity {
+pub(crate) struct Capacity {
     pub users: u32,
     /// The users whose answers are generated at the same time. The others wait for memory.
     pub generating_users: u32,
@@ -54,7 +54,7 @@ pub struct Capacity {
 
 impl Capacity {
     /// Estimates answers with these proofs, from the plan for one text.
-    pub fn new(plan: &Plan<'_>, proofs: &[&Workload]) -> Result<Self, Failure> {
+    pub(crate) fn new(plan: &Plan<'_>, proofs: &[&Workload]) -> Result<Self, Failure> {
         let Plan { job, fleet, .. } = *plan;
         let args = job.args;
         let users = args.in_flight as usize;

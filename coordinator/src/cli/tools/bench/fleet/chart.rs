@@ -19,14 +19,14 @@ const COLOURS: [&str; 4] = ["#0072b2", "#c45500", "#007a5a", "#777777"];
 const TEXT_COLOUR: &str = "#333333";
 
 /// The time of one job on one fleet.
-pub struct Span {
+pub(crate) struct Span {
     pub nodes: u32,
     pub time: TimeRange,
     pub remark: Option<&'static str>,
 }
 
 impl Span {
-    pub const fn new(nodes: u32, time: TimeRange) -> Self {
+    pub(crate) const fn new(nodes: u32, time: TimeRange) -> Self {
         Self {
             nodes,
             time,
@@ -36,7 +36,7 @@ impl Span {
 }
 
 /// The times of one step, by ascending number of nodes.
-pub struct Series {
+pub(crate) struct Series {
     pub name: String,
     pub spans: Vec<Span>,
 }
@@ -49,7 +49,7 @@ impl Series {
 
 /// A chart whose series have the same numbers of nodes, starting at one. Ranges are drawn as
 /// labelled bands, and single times as dashed lines.
-pub struct Chart<'a> {
+pub(crate) struct Chart<'a> {
     pub title: String,
     pub subtitle: String,
     pub x_label: &'a str,
@@ -190,7 +190,7 @@ impl Chart<'_> {
         elements
     }
 
-    pub fn to_svg(&self) -> String {
+    pub(crate) fn to_svg(&self) -> String {
         let title = text(PLOT_X.start, 28.0, "start", TEXT_COLOUR, &self.title);
         let mut elements = vec![
             format!(

@@ -26,7 +26,7 @@ const TRANSFER_S_PER_BYTE: f64 = 2.6e-9;
 const READ_S_PER_BYTE: f64 = 3e-9;
 
 /// Returns the core-seconds of verifying a whole proof.
-pub fn verify_s(workload: &Workload) -> f64 {
+pub(crate) fn verify_s(workload: &Workload) -> f64 {
     let columns: f64 = workload.units.iter().map(|unit| unit.columns).sum();
     VERIFY_S_PER_COLUMN * columns + READ_S_PER_BYTE * workload.proof_bytes as f64
 }
@@ -34,7 +34,7 @@ pub fn verify_s(workload: &Workload) -> f64 {
 /// Work for one of the coordinator's cores. Its memory is a multiple of the blobs that it reads, as
 /// in the server's `scheduler/checks.rs`.
 #[derive(Clone, Copy)]
-pub struct Task {
+pub(crate) struct Task {
     seconds: f64,
     memory_bytes: u64,
 }
@@ -55,7 +55,7 @@ impl Task {
     }
 
     /// Returns the tasks that admit a job. Groups are admitted in parallel.
-    pub fn admit(workload: &Workload) -> Vec<Self> {
+    pub(crate) fn admit(workload: &Workload) -> Vec<Self> {
         let task =
             |columns: f64| Self::reading(workload.spec_bytes, 1).plus(ADMIT_S_PER_COLUMN * columns);
         let groups = workload.units.iter();
@@ -63,7 +63,7 @@ impl Task {
     }
 
     /// Returns the check of an item's result, which has `result_bytes` bytes.
-    pub fn check(workload: &Workload, work: Work, result_bytes: u64) -> Self {
+    pub(crate) fn check(workload: &Workload, work: Work, result_bytes: u64) -> Self {
         // A group's states are compared by their digests.
         let task = Self::reading(result_bytes, 2);
         match work.kind {
@@ -73,19 +73,19 @@ impl Task {
     }
 
     /// Returns the derivation of the challenge from commits of this total size.
-    pub fn challenge(commit_bytes: u64) -> Self {
+    pub(crate) fn challenge(commit_bytes: u64) -> Self {
         Self::reading(commit_bytes, 1).plus(SEED_S)
     }
 
     /// Returns the assembly of the proof, whose pieces have been verified.
-    pub fn assemble(workload: &Workload) -> Self {
+    pub(crate) fn assemble(workload: &Workload) -> Self {
         Self::reading(workload.proof_bytes, 4)
     }
 }
 
 /// The coordinator's machine and network.
 #[derive(Clone, Copy)]
-pub struct Machine {
+pub(crate) struct Machine {
     pub cores: u32,
     /// Bandwidth in each direction, in Gbit/s.
     pub gbit: u32,
@@ -95,7 +95,7 @@ pub struct Machine {
 
 /// A queue of transfers on the coordinator's link.
 #[derive(Clone, Copy)]
-pub enum Flow {
+pub(crate) enum Flow {
     Send,
     Receive,
     /// Weights take minutes, and on a real link other blobs do not wait for them.
@@ -103,7 +103,7 @@ pub enum Flow {
 }
 
 /// The state of the coordinator's resources. Each serves its requests in order of arrival.
-pub struct Coordinator {
+pub(crate) struct Coordinator {
     machine: Machine,
     /// When each [`Flow`] of the link is next free.
     link_free_ms: [f64; 3],
@@ -117,7 +117,7 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    pub fn new(machine: Machine) -> Self {
+    pub(crate) fn new(machine: Machine) -> Self {
         Self {
             machine,
             link_free_ms: [0.0; 3],
@@ -131,7 +131,7 @@ impl Coordinator {
     }
 
     /// Transfers bytes, and returns when they have arrived.
-    pub fn transfer(&mut self, now_ms: u64, flow: Flow, bytes: u64) -> u64 {
+    pub(crate) fn transfer(&mut self, now_ms: u64, flow: Flow, bytes: u64) -> u64 {
         self.traffic_bytes += bytes;
         self.core_seconds += TRANSFER_S_PER_BYTE * bytes as f64;
         let duration_ms = bytes as f64 * 8.0 / (f64::from(self.machine.gbit) * 1e6);
@@ -147,13 +147,13 @@ impl Coordinator {
     }
 
     /// Counts a blob that is written to disk.
-    pub fn store(&mut self, bytes: u64) {
+    pub(crate) fn store(&mut self, bytes: u64) {
         self.stored_bytes += bytes;
     }
 
     /// Runs a task once a core and its memory are free, and returns when it ends. A task that
     /// exceeds the memory budget runs alone.
-    pub fn run(&mut self, now_ms: u64, task: Task) -> u64 {
+    pub(crate) fn run(&mut self, now_ms: u64, task: Task) -> u64 {
         let mut start_ms = now_ms.max(self.last_start_ms);
         let mut memory_bytes = task.memory_bytes
             + self
@@ -179,7 +179,7 @@ impl Coordinator {
     }
 
     /// Returns the mean cost of a job. The memory omits the registration and its circuits.
-    pub fn cost_per_job(&self, jobs: u32) -> CoordinatorCost {
+    pub(crate) fn cost_per_job(&self, jobs: u32) -> CoordinatorCost {
         CoordinatorCost {
             core_seconds: self.core_seconds / f64::from(jobs),
             traffic_bytes: self.traffic_bytes / u64::from(jobs),

@@ -19,18 +19,18 @@ const GPU_LOAD_S_PER_BYTE: f64 = 1.75e-9;
 
 /// One end of a range of times.
 #[derive(Clone, Copy)]
-pub enum Bound {
+pub(crate) enum Bound {
     Low,
     High,
 }
 
 impl Bound {
     /// Returns the range of a time that is derived from measurements on a CPU.
-    pub const fn cpu_range(seconds: f64) -> TimeRange {
+    pub(crate) const fn cpu_range(seconds: f64) -> TimeRange {
         TimeRange::new(seconds, CPU_SLOWDOWN * seconds)
     }
 
-    pub const fn of(self, range: TimeRange) -> f64 {
+    pub(crate) const fn of(self, range: TimeRange) -> f64 {
         match self {
             Self::Low => range.low,
             Self::High => range.high,
@@ -70,7 +70,7 @@ impl SegmentTimes {
 
 /// The core-seconds of one job's items on the nodes of one fleet. A GPU counts as one core.
 #[derive(Clone, Copy)]
-pub struct Costs<'a> {
+pub(crate) struct Costs<'a> {
     pub workload: &'a Workload,
     pub bound: Bound,
     /// The cores of one node.
@@ -85,12 +85,12 @@ pub struct Costs<'a> {
 
 impl<'a> Costs<'a> {
     /// Returns the costs on the devices that prove.
-    pub fn new(plan: &Plan<'a>, bound: Bound) -> Self {
+    pub(crate) fn new(plan: &Plan<'a>, bound: Bound) -> Self {
         Self::of_workload(plan, &plan.job.workload, bound)
     }
 
     /// Like [`Self::new`], for another proof with the same units.
-    pub fn of_workload(plan: &Plan<'_>, workload: &'a Workload, bound: Bound) -> Self {
+    pub(crate) fn of_workload(plan: &Plan<'_>, workload: &'a Workload, bound: Bound) -> Self {
         let on_cpus = Self::on_cpus(plan, workload, bound);
         let Some(gpu) = GpuLayer::new(plan, workload) else {
             return on_cpus;
@@ -113,7 +113,7 @@ impl<'a> Costs<'a> {
     }
 
     /// Returns the costs on CPUs whose memory holds all weights and witnesses.
-    pub fn on_cpus(plan: &Plan<'_>, workload: &'a Workload, bound: Bound) -> Self {
+    pub(crate) fn on_cpus(plan: &Plan<'_>, workload: &'a Workload, bound: Bound) -> Self {
         Self {
             workload,
             bound,
@@ -136,37 +136,37 @@ impl<'a> Costs<'a> {
         unit.segments.clone().map(times).map(step).sum()
     }
 
-    pub fn forward(&self, unit: &Unit) -> f64 {
+    pub(crate) fn forward(&self, unit: &Unit) -> f64 {
         self.sum(unit, |times| times.steps.forward)
     }
 
-    pub fn witness(&self, unit: &Unit) -> f64 {
+    pub(crate) fn witness(&self, unit: &Unit) -> f64 {
         self.sum(unit, |times| times.witness)
     }
 
-    pub fn commit(&self, unit: &Unit) -> f64 {
+    pub(crate) fn commit(&self, unit: &Unit) -> f64 {
         self.sum(unit, |times| times.witness + times.steps.encode)
     }
 
-    pub fn prove(&self, unit: &Unit) -> f64 {
+    pub(crate) fn prove(&self, unit: &Unit) -> f64 {
         self.sum(unit, |times| times.steps.prove)
     }
 
-    pub fn open(&self, unit: &Unit) -> f64 {
+    pub(crate) fn open(&self, unit: &Unit) -> f64 {
         self.sum(unit, |times| times.steps.open)
     }
 
     /// Returns the time of everything that follows a unit's forward item.
-    pub fn total(&self, unit: &Unit) -> f64 {
+    pub(crate) fn total(&self, unit: &Unit) -> f64 {
         self.commit(unit) + self.prove(unit) + self.open(unit)
     }
 
-    pub fn load(&self, unit: &Unit) -> f64 {
+    pub(crate) fn load(&self, unit: &Unit) -> f64 {
         self.load_s_per_byte * unit.weight_bytes as f64
     }
 
     /// Returns the time of an item.
-    pub fn item(&self, work: Work) -> f64 {
+    pub(crate) fn item(&self, work: Work) -> f64 {
         let unit = self.workload.unit(work);
         match work.kind {
             WorkKind::Forward if unit.state_bytes == 0 => 0.0,

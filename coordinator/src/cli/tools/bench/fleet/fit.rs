@@ -23,7 +23,7 @@ const MACHINE_STEP: u32 = 8;
 
 /// The least that each machine needs.
 #[derive(Serialize)]
-pub struct Needs {
+pub(crate) struct Needs {
     pub memory_gib: u64,
     pub disk_gib: u64,
     pub cores: u32,
@@ -38,7 +38,7 @@ pub struct Needs {
 /// A resource of which a fleet can have too little.
 #[derive(Clone, Copy, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Resource {
+pub(crate) enum Resource {
     Context,
     GpuMemory,
     HostMemory,
@@ -48,7 +48,7 @@ pub enum Resource {
 
 /// A reason why a job does not fit a fleet.
 #[derive(Serialize)]
-pub struct Shortage {
+pub(crate) struct Shortage {
     pub resource: Resource,
     pub problem: String,
     pub remedy: String,
@@ -89,7 +89,7 @@ fn has_host_memory(job: &Job<'_>, fleet: &Fleet) -> bool {
 }
 
 impl Needs {
-    pub fn new(plan: &Plan<'_>) -> Self {
+    pub(crate) fn new(plan: &Plan<'_>) -> Self {
         let Plan { job, fleet, .. } = *plan;
         let memory_gib = least_gib(|memory_bytes| {
             let mut fleet = fleet.clone();
@@ -123,13 +123,13 @@ impl Needs {
     }
 }
 
-pub fn runs_from_memory(job: &Job<'_>, fleet: &Fleet) -> bool {
+pub(crate) fn runs_from_memory(job: &Job<'_>, fleet: &Fleet) -> bool {
     place(job, fleet).fits && Plan::new(job, fleet).runs_from_memory()
 }
 
 /// Returns the smallest fleet of these machines, with more than `fleet`'s nodes, that runs a job from
 /// memory. A single machine first gets more GPUs, up to `max_per_machine`.
-pub fn smallest_larger(job: &Job<'_>, fleet: &Fleet, max_per_machine: u32) -> Option<Fleet> {
+pub(crate) fn smallest_larger(job: &Job<'_>, fleet: &Fleet, max_per_machine: u32) -> Option<Fleet> {
     let mut larger = fleet.clone();
     while larger.machines < MAX_SUGGESTED_MACHINES {
         let added = match larger.machines {
@@ -205,7 +205,7 @@ fn gpu_remedy(job: &Job<'_>, fleet: &Fleet) -> String {
 }
 
 /// Returns everything that a fleet is short of.
-pub fn shortages(plan: &Plan<'_>, needs: &Needs) -> Vec<Shortage> {
+pub(crate) fn shortages(plan: &Plan<'_>, needs: &Needs) -> Vec<Shortage> {
     let Plan { job, fleet, .. } = *plan;
     let mut shortages = Vec::new();
     let mut add = |resource, problem, remedy| {

@@ -23,7 +23,7 @@ const SHARED_CPU_SLOWDOWN: f64 = 2.0;
 
 /// The times of generation.
 #[derive(Clone, Copy, Default, Serialize)]
-pub struct GenerationTimes {
+pub(crate) struct GenerationTimes {
     /// From the request to the first token.
     pub prefill: TimeRange,
     /// A further token of each text of a batch, halfway through the answer.
@@ -33,7 +33,7 @@ pub struct GenerationTimes {
 
 impl GenerationTimes {
     /// Estimates a route on which `batch` texts are decoded together.
-    pub fn new(plan: &Plan<'_>, batch: usize) -> Self {
+    pub(crate) fn new(plan: &Plan<'_>, batch: usize) -> Self {
         let stage = |work: &&MachineWork| {
             let mode = match work.gpu_memory.as_ref().map(|plan| plan.generation) {
                 Some(GenerationPlace::Slices) => GenerationMode::TensorParallel,
@@ -60,7 +60,7 @@ impl GenerationTimes {
     }
 
     /// Returns the time from the request to the last of `tokens` tokens.
-    pub fn total(&self, tokens: u32) -> TimeRange {
+    pub(crate) fn total(&self, tokens: u32) -> TimeRange {
         self.prefill + self.token * f64::from(tokens - 1)
     }
 

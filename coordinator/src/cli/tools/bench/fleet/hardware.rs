@@ -6,15 +6,15 @@ use crate::cli::common::exit::Failure;
 use obelysk_cuda::estimate::{GpuSpec, Link};
 use std::fmt;
 
-pub const GIB: u64 = 1 << 30;
+pub(crate) const GIB: u64 = 1 << 30;
 /// The most memory or disk space of one machine, which also stands for more than enough.
-pub const MAX_GIB: u64 = 1 << 20;
+pub(crate) const MAX_GIB: u64 = 1 << 20;
 /// Rented machines have at least about this many cores for each GPU.
 const USUAL_CORES_PER_GPU: u32 = 8;
 
 /// Equal machines, each of which runs one `node join`, and their coordinator.
 #[derive(Clone)]
-pub struct Fleet {
+pub(crate) struct Fleet {
     pub gpu: Option<GpuSpec>,
     /// Replaces the memory budget that such a GPU usually has.
     pub gpu_budget_bytes: Option<usize>,
@@ -34,7 +34,7 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    pub fn new(args: &HardwareArgs) -> Result<Self, Failure> {
+    pub(crate) fn new(args: &HardwareArgs) -> Result<Self, Failure> {
         let gpus = args.gpus_per_machine;
         if !args.nodes.is_multiple_of(gpus) {
             return Err(Failure::input(format!(
@@ -71,29 +71,29 @@ impl Fleet {
         })
     }
 
-    pub const fn nodes(&self) -> u32 {
+    pub(crate) const fn nodes(&self) -> u32 {
         self.machines * self.nodes_per_machine
     }
 
     /// Returns whether the coordinator runs on the fleet's only machine.
-    pub const fn has_coordinator(&self) -> bool {
+    pub(crate) const fn has_coordinator(&self) -> bool {
         self.machines == 1 && !self.has_remote_coordinator
     }
 
     /// Returns the memory budgets of one machine's GPUs.
-    pub fn gpu_budgets(&self) -> Vec<usize> {
+    pub(crate) fn gpu_budgets(&self) -> Vec<usize> {
         let budgets = |gpu: &GpuSpec| {
             vec![self.gpu_budget_bytes.unwrap_or(gpu.budget()); self.nodes_per_machine as usize]
         };
         self.gpu.as_ref().map_or_else(Vec::new, budgets)
     }
 
-    pub fn network_bytes_per_second(&self) -> f64 {
+    pub(crate) fn network_bytes_per_second(&self) -> f64 {
         f64::from(self.coordinator.gbit) * 1e9 / 8.0
     }
 
     /// Returns a fleet of at least `nodes` nodes, in machines with at most `max_per_machine`.
-    pub fn resized(&self, nodes: u32, max_per_machine: u32) -> Self {
+    pub(crate) fn resized(&self, nodes: u32, max_per_machine: u32) -> Self {
         let nodes_per_machine = nodes.min(max_per_machine);
         Self {
             machines: nodes.div_ceil(nodes_per_machine),
@@ -104,7 +104,7 @@ impl Fleet {
 }
 
 /// Writes a number with its noun, as in "1 machine" or "2 machines".
-pub fn count(number: impl Into<u64>, noun: &str) -> String {
+pub(crate) fn count(number: impl Into<u64>, noun: &str) -> String {
     match number.into() {
         1 => format!("1 {noun}"),
         number => format!("{number} {noun}s"),

@@ -23,7 +23,7 @@ use std::fmt;
 const PLANNED_LINK_ROWS: u32 = 1024;
 
 /// One answer of one model.
-pub struct Job<'a> {
+pub(crate) struct Job<'a> {
     pub args: &'a JobArgs,
     /// The registration that the model has, or would get.
     pub model: Registered,
@@ -43,7 +43,7 @@ pub struct Job<'a> {
 }
 
 impl<'a> Job<'a> {
-    pub fn new(home: &Home, args: &'a JobArgs, layout: LayoutArgs) -> Result<Self, Failure> {
+    pub(crate) fn new(home: &Home, args: &'a JobArgs, layout: LayoutArgs) -> Result<Self, Failure> {
         let rows = (args.prompt_tokens + args.max_tokens - 1) as usize;
         if rows > MAX_CONTINUED_TOKENS {
             return Err(Failure::input(format!(
@@ -91,12 +91,12 @@ impl<'a> Job<'a> {
     }
 
     /// Returns the number of tokens that pass through the model, which the last one does not.
-    pub const fn rows(&self) -> usize {
+    pub(crate) const fn rows(&self) -> usize {
         (self.args.prompt_tokens + self.args.max_tokens - 1) as usize
     }
 
     /// Like [`Self::rows`], for the last step of the run.
-    pub fn longest_rows(&self) -> usize {
+    pub(crate) fn longest_rows(&self) -> usize {
         (self.run.as_ref()).map_or(self.rows(), |run| run.last().tokens())
     }
 }

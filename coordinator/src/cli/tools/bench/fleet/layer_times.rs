@@ -8,7 +8,7 @@ use obelysk_cuda::estimate::{PROVING_SLOWDOWN, TimeRange};
 
 /// The times of one of a job's layers on a fleet's GPUs.
 #[derive(Clone, Copy)]
-pub struct GpuLayer {
+pub(crate) struct GpuLayer {
     low: Steps,
     high: Steps,
     /// The share of the time in which the GPU does not wait for its host.
@@ -32,7 +32,7 @@ fn run_within(rows: u64, values: u64, available_bytes: u64) -> Option<&'static R
 
 impl GpuLayer {
     /// Interpolates between the two nearest lengths. Returns `None` if the CPU proves.
-    pub fn new(plan: &Plan<'_>, workload: &Workload) -> Option<Self> {
+    pub(crate) fn new(plan: &Plan<'_>, workload: &Workload) -> Option<Self> {
         let spec = plan.fleet.gpu.as_ref().filter(|_| plan.proves_on_gpus())?;
         let layer = workload.layer.size;
         let rows = workload.equivalent_rows;
@@ -70,7 +70,7 @@ impl GpuLayer {
         })
     }
 
-    pub const fn steps(&self, bound: Bound) -> Steps {
+    pub(crate) const fn steps(&self, bound: Bound) -> Steps {
         match bound {
             Bound::Low => self.low,
             Bound::High => self.high,

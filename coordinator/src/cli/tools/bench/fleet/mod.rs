@@ -42,7 +42,7 @@ use std::path::PathBuf;
 
 /// Arguments of `bench fleet`.
 #[derive(Debug, Args)]
-pub struct FleetArgs {
+pub(crate) struct FleetArgs {
     #[command(flatten)]
     hardware: HardwareArgs,
     #[command(flatten)]
@@ -159,7 +159,7 @@ fn parse_price(text: &str) -> Result<f64, &'static str> {
 }
 
 /// Runs `bench fleet`.
-pub fn run(out: &Out, home: &Home, args: &FleetArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &FleetArgs) -> Result<(), Failure> {
     if !args.compare.is_empty() {
         return compare(out, home, args);
     }

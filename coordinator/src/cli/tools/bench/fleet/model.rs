@@ -22,7 +22,7 @@ const LLAMA: &str = "llama3-8b";
 const CONFIG_FILE: &str = "config.json";
 
 /// The model of a job.
-pub struct JobModel {
+pub(crate) struct JobModel {
     /// Its roots commit to nothing, unless the model is registered.
     pub registered: Registered,
     /// `None` if the model is registered.
@@ -33,7 +33,7 @@ pub struct JobModel {
 
 impl JobModel {
     /// Finds the model for texts of up to `rows` rows.
-    pub fn new(
+    pub(crate) fn new(
         home: &Home,
         args: &JobArgs,
         layout: LayoutArgs,

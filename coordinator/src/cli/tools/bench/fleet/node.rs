@@ -15,7 +15,7 @@ const WEIGHT_PASSES: f64 = 3.0;
 
 /// The data on one node.
 #[derive(Default)]
-pub struct Node {
+pub(crate) struct Node {
     /// The units whose weights are on its disk.
     pub weights: BTreeSet<u32>,
     /// The digests of the blobs that it has received.
@@ -32,7 +32,7 @@ pub struct Node {
 
 impl Node {
     /// Creates a node that proves with the memory of `gpu`, unless the CPU proves.
-    pub fn new(plan: &Plan<'_>, costs: &Costs<'_>, gpu: Option<&GpuPlan>) -> Self {
+    pub(crate) fn new(plan: &Plan<'_>, costs: &Costs<'_>, gpu: Option<&GpuPlan>) -> Self {
         let (Some(spec), Some(layer), Some(gpu)) = (&plan.fleet.gpu, costs.gpu, gpu) else {
             let memory_bytes = plan.fleet.memory_bytes / u64::from(plan.fleet.nodes_per_machine);
             return Self {
@@ -60,16 +60,16 @@ impl Node {
     }
 
     /// Caches a blob, and returns whether it is new.
-    pub fn receive(&mut self, blob: BlobRef) -> bool {
+    pub(crate) fn receive(&mut self, blob: BlobRef) -> bool {
         self.blobs.insert(blob.digest)
     }
 
-    pub fn forget(&mut self, job: JobId) {
+    pub(crate) fn forget(&mut self, job: JobId) {
         self.witnesses.retain(|(other, _), _| *other != job);
     }
 
     /// Starts an item, and returns the core-seconds that it takes beyond [`Costs::item`].
-    pub fn start(&mut self, costs: &Costs<'_>, job: JobId, work: Work) -> f64 {
+    pub(crate) fn start(&mut self, costs: &Costs<'_>, job: JobId, work: Work) -> f64 {
         let unit = costs.workload.unit(work);
         let weight_passes = match work.kind {
             WorkKind::Forward | WorkKind::Commit => 1.0,

@@ -14,7 +14,7 @@ use obelysk_node::resources::{ProcessResources, codeword_disk_bytes, model_disk_
 use std::ops::Range;
 
 /// The work of one machine.
-pub struct MachineWork {
+pub(crate) struct MachineWork {
     /// The segments with which it generates.
     pub stage: Range<usize>,
     /// The units that each of its nodes proves.
@@ -28,7 +28,7 @@ pub struct MachineWork {
 }
 
 /// A job's place on a fleet.
-pub struct Plan<'a> {
+pub(crate) struct Plan<'a> {
     pub job: &'a Job<'a>,
     pub fleet: &'a Fleet,
     pub process: ProcessResources,
@@ -46,7 +46,7 @@ fn process(job: &Job<'_>, fleet: &Fleet) -> ProcessResources {
 }
 
 /// Returns the coordinator's part of a plan, which is much quicker to compute than the rest.
-pub fn place(job: &Job<'_>, fleet: &Fleet) -> PlacementPlan {
+pub(crate) fn place(job: &Job<'_>, fleet: &Fleet) -> PlacementPlan {
     let process = process(job, fleet);
     let mut offer = MachineOffer::new(
         fleet.nodes_per_machine,
@@ -62,12 +62,12 @@ pub fn place(job: &Job<'_>, fleet: &Fleet) -> PlacementPlan {
 }
 
 impl<'a> Plan<'a> {
-    pub fn new(job: &'a Job<'a>, fleet: &'a Fleet) -> Self {
+    pub(crate) fn new(job: &'a Job<'a>, fleet: &'a Fleet) -> Self {
         Self::for_texts(job, fleet, 1)
     }
 
     /// Plans the GPUs' memory for this many texts that are generated together.
-    pub fn for_texts(job: &'a Job<'a>, fleet: &'a Fleet, texts: usize) -> Self {
+    pub(crate) fn for_texts(job: &'a Job<'a>, fleet: &'a Fleet, texts: usize) -> Self {
         let placement = place(job, fleet);
         let gpus = fleet.nodes_per_machine as usize;
         let spec = fleet.gpu.as_ref().filter(|_| gpus > 1);
@@ -89,7 +89,7 @@ impl<'a> Plan<'a> {
 
     /// Returns the most texts that the route generates together, and still proves on its GPUs. The
     /// plan must be that of one text.
-    pub fn max_batch(&self) -> usize {
+    pub(crate) fn max_batch(&self) -> usize {
         let on_gpu = |gpu: &GpuPlan| {
             let unused = generation_limit(gpu.budget_bytes).saturating_sub(gpu.generation.total());
             let spare = (gpu.proving.available_bytes).saturating_sub(gpu.proving.min_working_bytes);
@@ -101,7 +101,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns the machines that generate, in the order in which a token passes them.
-    pub fn stages(&self) -> Vec<&MachineWork> {
+    pub(crate) fn stages(&self) -> Vec<&MachineWork> {
         let machines = self.machines.iter();
         let mut stages: Vec<_> = machines.filter(|work| !work.stage.is_empty()).collect();
         stages.sort_by_key(|work| work.stage.start);
@@ -109,18 +109,18 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns the memory of all GPUs, in the order of their nodes.
-    pub fn gpus(&self) -> impl Iterator<Item = &GpuPlan> {
+    pub(crate) fn gpus(&self) -> impl Iterator<Item = &GpuPlan> {
         let plans = self.machines.iter().flat_map(|work| &work.gpu_memory);
         plans.flat_map(|plan| &plan.gpus)
     }
 
     /// Returns the units that each node proves.
-    pub fn shares(&self) -> impl Iterator<Item = Range<usize>> {
+    pub(crate) fn shares(&self) -> impl Iterator<Item = Range<usize>> {
         self.machines.iter().flat_map(|work| work.shares.clone())
     }
 
     /// Returns the node that proves each unit.
-    pub fn unit_nodes(&self) -> Vec<NodeId> {
+    pub(crate) fn unit_nodes(&self) -> Vec<NodeId> {
         let mut nodes = vec![NodeId(1); self.job.workload.units.len()];
         for (share, node) in self.shares().zip(1..) {
             nodes[share].fill(NodeId(node));
@@ -129,24 +129,24 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns whether all stages run on GPUs.
-    pub fn generates_on_gpus(&self) -> bool {
+    pub(crate) fn generates_on_gpus(&self) -> bool {
         self.machines.iter().all(MachineWork::generates_on_gpus)
     }
 
     /// Returns whether there are GPUs, and each has the memory to prove its units.
-    pub fn proves_on_gpus(&self) -> bool {
+    pub(crate) fn proves_on_gpus(&self) -> bool {
         self.fleet.gpu.is_some() && self.gpus().all(|gpu| gpu.proving.fits())
     }
 
     /// Returns whether the weights stay in the memory of the devices that work with them.
-    pub fn runs_from_memory(&self) -> bool {
+    pub(crate) fn runs_from_memory(&self) -> bool {
         let mut plans = self.machines.iter().flat_map(|work| &work.gpu_memory);
         self.holds_weights && plans.all(MemoryPlan::runs_from_gpu_memory)
     }
 
     /// Returns the coordinator's traffic while a job's text is generated. It receives and sends on
     /// the hidden state before each stage, and before each unit whose machine does not generate it.
-    pub fn generation_traffic_bytes(&self) -> u64 {
+    pub(crate) fn generation_traffic_bytes(&self) -> u64 {
         let units = &self.job.workload.units;
         let relayed_states = |work: &MachineWork| {
             let starts = work.shares.iter().cloned().flatten();
@@ -163,7 +163,7 @@ impl<'a> Plan<'a> {
 
 impl MachineWork {
     /// Returns whether the machine has GPUs, and they hold its stage.
-    pub fn generates_on_gpus(&self) -> bool {
+    pub(crate) fn generates_on_gpus(&self) -> bool {
         let is_on_gpus = |plan: &MemoryPlan| !matches!(plan.generation, GenerationPlace::Cpu(_));
         self.gpu_memory.as_ref().is_some_and(is_on_gpus)
     }

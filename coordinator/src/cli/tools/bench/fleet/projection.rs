@@ -14,7 +14,7 @@ use obelysk_protocol::verifier::continued::check_model;
 use rayon::prelude::*;
 
 /// The part of a run that does not depend on the fleet.
-pub struct Projection<'a> {
+pub(crate) struct Projection<'a> {
     run: &'a Run,
     /// Each step's proof of its whole history.
     histories: Vec<Option<Workload>>,
@@ -22,7 +22,7 @@ pub struct Projection<'a> {
 
 impl<'a> Projection<'a> {
     /// Returns `None` if the job has no run.
-    pub fn new(job: &'a Job<'_>) -> Result<Option<Self>, Failure> {
+    pub(crate) fn new(job: &'a Job<'_>) -> Result<Option<Self>, Failure> {
         let Some(run) = &job.run else {
             return Ok(None);
         };
@@ -39,7 +39,7 @@ impl<'a> Projection<'a> {
     }
 
     /// Returns the seconds from the end of each answer until its client has the proof.
-    pub fn report(&self, plan: &Plan<'_>) -> Result<RunReport<TimeRange>, Failure> {
+    pub(crate) fn report(&self, plan: &Plan<'_>) -> Result<RunReport<TimeRange>, Failure> {
         let model = &plan.job.model;
         let seconds = |workload: &Workload| proving_time(plan, workload, 1);
         let report = |(step, history): (&Step, &Option<Workload>)| {
@@ -57,7 +57,7 @@ impl<'a> Projection<'a> {
 }
 
 /// Returns the number of a step's links, and the seconds from its answer until its client has them.
-pub fn step_time(plan: &Plan<'_>, step: &Step) -> Result<(usize, TimeRange), Failure> {
+pub(crate) fn step_time(plan: &Plan<'_>, step: &Step) -> Result<(usize, TimeRange), Failure> {
     let model = &plan.job.model;
     let links = step.links(model, limits_on(plan))?;
     // A link needs the state of the one before it, so they do not overlap.
@@ -67,7 +67,7 @@ pub fn step_time(plan: &Plan<'_>, step: &Step) -> Result<(usize, TimeRange), Fai
 }
 
 /// Returns the proofs of a job's links, or none if one proof covers its text.
-pub fn link_workloads(plan: &Plan<'_>) -> Result<Vec<Workload>, Failure> {
+pub(crate) fn link_workloads(plan: &Plan<'_>) -> Result<Vec<Workload>, Failure> {
     let model = &plan.job.model;
     let Some(step) = plan.job.links else {
         return Ok(Vec::new());

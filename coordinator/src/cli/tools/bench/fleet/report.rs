@@ -118,7 +118,7 @@ impl Proving {
 
 /// All estimates for one job on one fleet.
 #[derive(Serialize)]
-pub struct Report {
+pub(crate) struct Report {
     fleet: String,
     fits: bool,
     shortages: Vec<Shortage>,
@@ -139,7 +139,10 @@ pub struct Report {
 }
 
 impl Report {
-    pub fn new(plan: &Plan<'_>, projection: Option<&Projection<'_>>) -> Result<Self, Failure> {
+    pub(crate) fn new(
+        plan: &Plan<'_>,
+        projection: Option<&Projection<'_>>,
+    ) -> Result<Self, Failure> {
         let needs = Needs::new(plan);
         let shortages = fit::shortages(plan, &needs);
         let links = link_workloads(plan)?;
@@ -169,7 +172,7 @@ impl Report {
         })
     }
 
-    pub fn print(&self, out: &Out, plan: &Plan<'_>) {
+    pub(crate) fn print(&self, out: &Out, plan: &Plan<'_>) {
         self.print_fit(out, plan);
         self.print_times(out, plan);
         self.print_capacity(out, plan);
@@ -306,7 +309,7 @@ impl Report {
 }
 
 /// Prints one row for each fleet, and then what they are short of and the times of a run.
-pub fn print_table(out: &Out, reports: &[Report]) {
+pub(crate) fn print_table(out: &Out, reports: &[Report]) {
     let row = |report: &Report| {
         let times = &report.seconds;
         let cost = |part: fn(&Rent) -> &Dollars| {

@@ -30,7 +30,7 @@ struct Point {
 
 /// The proofs of one registration, by ascending number of nodes.
 #[derive(Serialize)]
-pub struct Curve {
+pub(crate) struct Curve {
     name: String,
     points: Vec<Point>,
 }
@@ -79,7 +79,12 @@ fn proof_curve(job: &Job<'_>, fleets: &[Fleet]) -> Result<Curve, Failure> {
 
 /// Writes the chart, and returns the proofs of the job's registration and of one with a group for
 /// each layer.
-pub fn draw(out: &Out, home: &Home, plan: &Plan<'_>, file: &Path) -> Result<Vec<Curve>, Failure> {
+pub(crate) fn draw(
+    out: &Out,
+    home: &Home,
+    plan: &Plan<'_>,
+    file: &Path,
+) -> Result<Vec<Curve>, Failure> {
     let Plan { job, fleet, .. } = *plan;
     let fleets = fleets(plan);
     let mut curves = vec![proof_curve(job, &fleets)?];

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 /// The result of one scenario.
 #[derive(Serialize)]
-pub struct Row {
+pub(crate) struct Row {
     saved_rows: bool,
     jobs: u32,
     #[serde(flatten)]
@@ -17,7 +17,7 @@ pub struct Row {
 }
 
 /// Returns the utilisation of the fleet if one job takes only as long as its busiest node.
-pub fn busy_limit(plan: &Plan<'_>) -> f64 {
+pub(crate) fn busy_limit(plan: &Plan<'_>) -> f64 {
     let costs = Costs::new(plan, Bound::Low);
     let shares = plan.shares().map(|share| &costs.workload.units[share]);
     let loads: Vec<f64> = shares
@@ -29,7 +29,7 @@ pub fn busy_limit(plan: &Plan<'_>) -> f64 {
 
 /// Simulates a single job and several jobs. Jobs start either from the activations (rows) saved
 /// during generation, or from work items that recompute the forward pass.
-pub fn run(out: &Out, plan: &Plan<'_>) -> Result<Vec<Row>, Failure> {
+pub(crate) fn run(out: &Out, plan: &Plan<'_>) -> Result<Vec<Row>, Failure> {
     print_limits(out, plan);
     let mut rows = Vec::new();
     for (saved_rows, start) in [(true, "saved rows"), (false, "forward items")] {

@@ -27,7 +27,7 @@ const POLICY: Policy = Policy {
     retry_pause_ms: 1000,
 };
 /// The most jobs that `serve` has in flight by default. Further answers wait with it.
-pub const MAX_JOBS_IN_FLIGHT: u32 = 64;
+pub(crate) const MAX_JOBS_IN_FLIGHT: u32 = 64;
 const TICK_MS: u64 = 1000;
 const HEARTBEAT_MS: u64 = 10_000;
 /// The messages of one lease, as `obelysk-bench cluster` measures them.
@@ -37,7 +37,7 @@ const MAX_TIME_MS: u64 = 30 * 86_400_000;
 
 /// The parameters of a simulation.
 #[derive(Clone, Copy)]
-pub struct Scenario<'a> {
+pub(crate) struct Scenario<'a> {
     pub plan: &'a Plan<'a>,
     pub costs: Costs<'a>,
     /// Whether jobs begin with the activations that generation saved, instead of forward work
@@ -48,7 +48,7 @@ pub struct Scenario<'a> {
 
 /// The measurements of a run.
 #[derive(Clone, Copy, Serialize)]
-pub struct Outcome {
+pub(crate) struct Outcome {
     /// Time from the first submission until the last verified proof reaches its client.
     pub seconds: f64,
     /// Fraction of total node time spent computing items for the first time (repeated work does not
@@ -110,7 +110,7 @@ struct Simulation<'a> {
 
 impl Scenario<'_> {
     /// Runs the scenario to completion, and fails if a job does or does not finish.
-    pub fn run(self) -> Result<Outcome, Failure> {
+    pub(crate) fn run(self) -> Result<Outcome, Failure> {
         simulate(self).code(Code::Internal)
     }
 }

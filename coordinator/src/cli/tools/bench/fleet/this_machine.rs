@@ -16,7 +16,7 @@ use obelysk_cuda::device::DeviceInfo;
 use obelysk_cuda::estimate::{GpuSpec, TimeRange};
 use obelysk_model::validate::internal::Step;
 
-pub use super::capacity::TokenRate;
+pub(crate) use super::capacity::TokenRate;
 
 /// The most that `--gbit` takes. Seeded weights are not downloaded.
 const LOOPBACK_GBIT: &str = "1000";
@@ -31,14 +31,14 @@ struct Options {
 }
 
 /// The devices and the host of one machine.
-pub struct Hardware<'a> {
+pub(crate) struct Hardware<'a> {
     pub gpus: &'a [DeviceInfo],
     pub cores: u32,
     pub memory_bytes: u64,
 }
 
 /// The estimates for the steps that `bench machine` measures.
-pub struct Estimates {
+pub(crate) struct Estimates {
     /// Why the GPUs or the host memory are too small for the work, if they are.
     pub shortage: Option<String>,
     /// Building the hash trees on one device.
@@ -56,7 +56,7 @@ pub struct Estimates {
 
 impl Estimates {
     /// Estimates seeded weights with the `job` options of `bench fleet`.
-    pub fn new(
+    pub(crate) fn new(
         home: &Home,
         hardware: &Hardware<'_>,
         job: &[String],

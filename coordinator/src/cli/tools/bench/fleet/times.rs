@@ -21,7 +21,7 @@ const COMPILE_S: f64 = 20.0;
 
 /// The times of all steps, in seconds.
 #[derive(Serialize)]
-pub struct Times {
+pub(crate) struct Times {
     /// `None` if the machines cannot register the model.
     pub register: Option<TimeRange>,
     /// From a published model until all nodes have their weights.
@@ -38,7 +38,7 @@ pub struct Times {
 
 impl Times {
     /// Estimates an answer with these proofs, which follow each other.
-    pub fn new(plan: &Plan<'_>, proofs: &[&Workload]) -> Result<Self, Failure> {
+    pub(crate) fn new(plan: &Plan<'_>, proofs: &[&Workload]) -> Result<Self, Failure> {
         let generation = GenerationTimes::new(plan, 1);
         let generate = generation.total(plan.job.args.max_tokens);
         let proofs = proofs.iter().map(|proof| proving_time(plan, proof, 1));
@@ -55,13 +55,17 @@ impl Times {
 }
 
 /// Simulates the proofs of texts that the nodes have generated.
-pub fn proving_time(plan: &Plan<'_>, workload: &Workload, jobs: u32) -> Result<TimeRange, Failure> {
+pub(crate) fn proving_time(
+    plan: &Plan<'_>,
+    workload: &Workload,
+    jobs: u32,
+) -> Result<TimeRange, Failure> {
     let [low, high] = simulate_proofs(plan, workload, jobs)?;
     Ok(TimeRange::new(low.seconds, high.seconds))
 }
 
 /// Like [`proving_time`], with all measurements at both ends of the range.
-pub fn simulate_proofs(
+pub(crate) fn simulate_proofs(
     plan: &Plan<'_>,
     workload: &Workload,
     jobs: u32,
@@ -119,7 +123,7 @@ fn loading_time(plan: &Plan<'_>) -> TimeRange {
 
 /// A range of money.
 #[derive(Serialize)]
-pub struct Dollars {
+pub(crate) struct Dollars {
     low: f64,
     high: f64,
 }
@@ -140,7 +144,7 @@ impl fmt::Display for Dollars {
 
 /// The rent of the whole fleet for each step.
 #[derive(Serialize)]
-pub struct Rent {
+pub(crate) struct Rent {
     /// Registering and loading.
     pub setup: Dollars,
     /// One answer on an otherwise idle fleet.
@@ -153,7 +157,7 @@ pub struct Rent {
 
 impl Rent {
     /// Prices the steps at `price` for each machine and hour.
-    pub fn new(plan: &Plan<'_>, times: &Times, capacity: &Capacity, price: f64) -> Self {
+    pub(crate) fn new(plan: &Plan<'_>, times: &Times, capacity: &Capacity, price: f64) -> Self {
         let per_second = price * f64::from(plan.fleet.machines) / 3600.0;
         let dollars = |time: TimeRange| Dollars {
             low: time.low * per_second,

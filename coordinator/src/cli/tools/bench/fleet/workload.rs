@@ -22,7 +22,7 @@ use std::ops::Range;
 
 /// The unit of one lease: a layer group.
 #[derive(Clone, Default)]
-pub struct Unit {
+pub(crate) struct Unit {
     pub segments: Range<usize>,
     pub weight_bytes: u64,
     /// The committed values, which wait on a node between committing and proving.
@@ -38,7 +38,7 @@ pub struct Unit {
 
 impl Unit {
     /// Returns a unit of these segments that has no sizes.
-    pub fn of(segments: Range<usize>) -> Self {
+    pub(crate) fn of(segments: Range<usize>) -> Self {
         Self {
             segments,
             ..Self::default()
@@ -47,14 +47,14 @@ impl Unit {
 }
 
 /// The embedding, an average layer with all its passes, or the head.
-pub struct Segment {
+pub(crate) struct Segment {
     pub size: Size,
     /// The operations of its proof on a CPU.
     pub operations: OperationCounts,
 }
 
 /// One job of an int16 decoder.
-pub struct Workload {
+pub(crate) struct Workload {
     pub units: Vec<Unit>,
     /// The segments of the registration, which units count too.
     pub segments: usize,
@@ -75,7 +75,7 @@ pub struct Workload {
 
 impl Workload {
     /// Describes the proof of one sequence.
-    pub fn new(model: &Registered, sequence: Sequence) -> Result<Self, Failure> {
+    pub(crate) fn new(model: &Registered, sequence: Sequence) -> Result<Self, Failure> {
         let input = PublicInput {
             ids: vec![0; (sequence.prompt + sequence.completion) as usize],
             sequences: vec![sequence],
@@ -88,16 +88,18 @@ impl Workload {
 
     /// Describes a proof, or a link of a continued one. A link's blobs get the sizes of an ordinary
     /// proof with its circuits, which leaves out the openings of its keys and values.
-    pub fn of_statement(model: &Registered, statement: &LazyStatement) -> Result<Self, Failure> {
+    pub(crate) fn of_statement(
+        model: &Registered,
+        statement: &LazyStatement,
+    ) -> Result<Self, Failure> {
         let input = &statement.input;
         let mode = statement.mode as u8;
-        let spec = JobSpec {
-            model: Digest::default(),
+        let spec = JobSpec::new(
+            Digest::default(),
             mode,
-            ids: input.ids.clone(),
-            sequences: input.sequences.clone(),
-            permit: None,
-        };
+            input.ids.clone(),
+            input.sequences.clone(),
+        );
         let rows = input.tokens();
         let passes = model.segments(input).passes();
         let circuits = AlikeLayers::new(model, statement)?;
@@ -160,16 +162,16 @@ impl Workload {
     }
 
     /// Returns the size of the weights of these segments.
-    pub fn weight_bytes(&self, segments: Range<usize>) -> u64 {
+    pub(crate) fn weight_bytes(&self, segments: Range<usize>) -> u64 {
         self.segment_weight_bytes[segments].iter().sum()
     }
 
-    pub fn unit(&self, work: Work) -> &Unit {
+    pub(crate) fn unit(&self, work: Work) -> &Unit {
         &self.units[work.segment as usize]
     }
 
     /// Returns the size of an item's result.
-    pub fn result_bytes(&self, work: Work) -> u64 {
+    pub(crate) fn result_bytes(&self, work: Work) -> u64 {
         let unit = self.unit(work);
         match work.kind {
             WorkKind::Forward => unit.state_bytes,
@@ -263,11 +265,6 @@ fn segment_unit(
     index: usize,
 ) -> Result<Unit, Failure> {
     let circuit = statement.circuit(model, index)?;
-    let commit = CommitBlob {
-        root: Digest::default(),
-        after: Digest::default(),
-        output: Vec::new(),
-    };
     let registered = statement.segments.registered(index);
     let shapes = segment_shapes(&model.descriptor, registered);
     let weights: usize = shapes
@@ -279,7 +276,7 @@ fn segment_unit(
         weight_bytes: (weights * model.descriptor.weight_digits()) as u64,
         witness_bytes: circuit.placement().1 * size_of::<M31>() as u64,
         state_bytes: state_bytes(model, statement.input(), index + 1),
-        commit_bytes: commit.encode().len() as u64,
+        commit_bytes: CommitBlob::default().encode().len() as u64,
         prove_bytes: 0,
         columns: 0.0,
     })
@@ -305,9 +302,8 @@ fn group_unit(members: &[Unit], piece_bytes: u64) -> Unit {
 /// Returns the size of a challenge with this number of roots.
 fn challenge_bytes(roots: usize) -> u64 {
     let challenge = Challenge {
-        output: Vec::new(),
         roots: vec![Digest::default(); roots],
-        seed_nonce: 0,
+        ..Challenge::default()
     };
     challenge.encode().len() as u64
 }

@@ -14,7 +14,7 @@ const TOKENS_PER_GENERATED: u32 = 8;
 /// The agent's options.
 #[derive(Clone, Copy, Debug, Args)]
 #[command(next_help_heading = "Agent")]
-pub struct AgentArgs {
+pub(crate) struct AgentArgs {
     /// Number of tokens in the agent's first step. 0 leaves the agent out.
     #[arg(long, default_value_t = 8000, value_parser = clap::value_parser!(u32).range(0..=16_384))]
     history_tokens: u32,
@@ -28,7 +28,7 @@ pub struct AgentArgs {
 
 /// The times of one step.
 #[derive(Clone, Copy, Serialize)]
-pub struct StepTimes {
+pub(crate) struct StepTimes {
     pub new_tokens: usize,
     pub inherited_tokens: usize,
     pub generation_seconds: f64,
@@ -43,14 +43,14 @@ impl AgentArgs {
     }
 
     /// Returns the length of the text after the last step.
-    pub const fn text_tokens(self) -> u32 {
+    pub(crate) const fn text_tokens(self) -> u32 {
         match self.history_tokens {
             0 => 0,
             history => history + self.steps * self.step_tokens,
         }
     }
 
-    pub fn check(self) -> Result<(), Failure> {
+    pub(crate) fn check(self) -> Result<(), Failure> {
         let generated = self.generated_tokens();
         if (1..=generated).contains(&self.history_tokens) {
             return Err(Failure::input(format!(
@@ -66,7 +66,7 @@ impl AgentArgs {
     }
 
     /// Returns all steps. The last token of one has no row, so the next does not inherit it.
-    pub fn steps(self) -> Vec<Step> {
+    pub(crate) fn steps(self) -> Vec<Step> {
         let generated = self.generated_tokens();
         let step = |index: u32| {
             let tokens = self.history_tokens + index * self.step_tokens;

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 const MAX_LOG_LINES: usize = 200;
 
 /// A coordinator on loopback, and one process with a node for each GPU.
-pub struct LocalMachine {
+pub(crate) struct LocalMachine {
     // The nodes end first, or they would log that the coordinator is lost.
     nodes: Process,
     coordinator: Process,
@@ -27,7 +27,7 @@ pub struct LocalMachine {
 
 impl LocalMachine {
     /// Starts both. The nodes use the kernels that are cached in `home`, and store nothing else there.
-    pub fn start(
+    pub(crate) fn start(
         home: &Home,
         args: &MachineArgs,
         gpus: usize,
@@ -61,7 +61,7 @@ impl LocalMachine {
         })
     }
 
-    pub fn client(&self) -> ClientSettings {
+    pub(crate) fn client(&self) -> ClientSettings {
         ClientSettings {
             home: self.work_dir.join("client"),
             address: self.address.clone(),
@@ -71,7 +71,7 @@ impl LocalMachine {
     }
 
     /// Fails if a process has ended.
-    pub fn require_running(&mut self) -> Result<(), Failure> {
+    pub(crate) fn require_running(&mut self) -> Result<(), Failure> {
         let name = match (self.nodes.sample_usage(), self.coordinator.sample_usage()) {
             (true, true) => return Ok(()),
             (_, false) => "coordinator",
@@ -82,7 +82,7 @@ impl LocalMachine {
     }
 
     /// Returns what `node list` says of the way in which the nodes generate and prove.
-    pub fn devices(&self) -> Vec<String> {
+    pub(crate) fn devices(&self) -> Vec<String> {
         let list = || {
             let mut list = process::command(&self.work_dir.join("coordinator"), None)?;
             Process::start("administrator", list.args(["node", "list"]))?.read_result()
@@ -99,7 +99,7 @@ impl LocalMachine {
     }
 
     /// Returns the warnings and errors of both processes.
-    pub fn log(&self) -> Vec<String> {
+    pub(crate) fn log(&self) -> Vec<String> {
         let bytes = std::fs::read(self.work_dir.join("log")).unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes);
         let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();

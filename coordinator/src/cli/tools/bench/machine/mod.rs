@@ -48,7 +48,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Arguments of `bench machine`.
 #[derive(Debug, Args)]
-pub struct MachineArgs {
+pub(crate) struct MachineArgs {
     /// Model shape: a preset name, or width,heads,kv_heads,head_dim,ffn. The weights are derived
     /// from a seed [default: the largest of a few presets that fits].
     #[arg(long)]
@@ -82,7 +82,7 @@ pub struct MachineArgs {
 }
 
 /// Runs `bench machine`. The report is written even if the machine fails, which it then describes.
-pub fn run(out: &Out, home: &Home, args: &MachineArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &MachineArgs) -> Result<(), Failure> {
     if (args.prompt_tokens + args.max_tokens - 1) as usize > MAX_TOKENS {
         return Err(Failure::input(format!(
             "a text can have {MAX_TOKENS} tokens here: lower --prompt-tokens or --max-tokens"

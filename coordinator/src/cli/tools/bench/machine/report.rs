@@ -55,7 +55,7 @@ struct Throughput {
 
 /// Everything that is needed to understand a run from elsewhere.
 #[derive(Default, Serialize)]
-pub struct Report {
+pub(crate) struct Report {
     #[serde(skip)]
     file: PathBuf,
     version: String,
@@ -104,7 +104,7 @@ fn compare(seconds: f64, estimate: TimeRange) -> String {
 }
 
 impl Report {
-    pub fn new(args: &MachineArgs, device: &DeviceChoice) -> Self {
+    pub(crate) fn new(args: &MachineArgs, device: &DeviceChoice) -> Self {
         let text = |os: std::ffi::OsString| os.to_string_lossy().into_owned();
         let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
         let is_setting = |name: &str| SETTING_PREFIXES.iter().any(|it| name.starts_with(it));
@@ -128,7 +128,7 @@ impl Report {
         }
     }
 
-    pub fn set_hardware(&mut self, out: &Out, hardware: &Hardware<'_>) {
+    pub(crate) fn set_hardware(&mut self, out: &Out, hardware: &Hardware<'_>) {
         self.cores = hardware.cores;
         self.memory_bytes = hardware.memory_bytes;
         for gpu in hardware.gpus {
@@ -159,7 +159,7 @@ impl Report {
         );
     }
 
-    pub fn set_shape(&mut self, out: &Out, shape: &str, layers: u32) {
+    pub(crate) fn set_shape(&mut self, out: &Out, shape: &str, layers: u32) {
         self.shape = Some(shape.to_owned());
         self.layers = Some(layers);
         out.heading(&format!(
@@ -171,7 +171,7 @@ impl Report {
         ));
     }
 
-    pub fn add_time(
+    pub(crate) fn add_time(
         &mut self,
         out: &Out,
         step: &'static str,
@@ -195,7 +195,7 @@ impl Report {
         self.save()
     }
 
-    pub fn add_step(
+    pub(crate) fn add_step(
         &mut self,
         out: &Out,
         times: StepTimes,
@@ -219,7 +219,7 @@ impl Report {
         self.save()
     }
 
-    pub fn add_profile(
+    pub(crate) fn add_profile(
         &mut self,
         out: &Out,
         name: &'static str,
@@ -231,7 +231,7 @@ impl Report {
         self.save()
     }
 
-    pub fn add_rate(
+    pub(crate) fn add_rate(
         &mut self,
         out: &Out,
         measured: f64,
@@ -247,12 +247,12 @@ impl Report {
         self.save()
     }
 
-    pub fn count_proof(&mut self) -> Result<(), Failure> {
+    pub(crate) fn count_proof(&mut self) -> Result<(), Failure> {
         self.verified_proofs += 1;
         self.save()
     }
 
-    pub fn set_cluster(&mut self, out: &Out, devices: Vec<String>, log: Vec<String>) {
+    pub(crate) fn set_cluster(&mut self, out: &Out, devices: Vec<String>, log: Vec<String>) {
         out.field("proofs", format_args!("{} verified", self.verified_proofs));
         devices.iter().for_each(|clause| out.field("node", clause));
         if !log.is_empty() {
@@ -265,12 +265,12 @@ impl Report {
         self.log = log;
     }
 
-    pub fn finish(&mut self, failure: Option<&Failure>) {
+    pub(crate) fn finish(&mut self, failure: Option<&Failure>) {
         self.passed = failure.is_none();
         self.failure = failure.map(|failure| failure.error.to_string());
     }
 
-    pub fn save(&self) -> Result<(), Failure> {
+    pub(crate) fn save(&self) -> Result<(), Failure> {
         let text = serde_json::to_string_pretty(self).code(Code::Internal)?;
         write_atomic(&self.file, format!("{text}\n").as_bytes())
     }

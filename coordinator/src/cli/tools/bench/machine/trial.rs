@@ -31,7 +31,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// The address and files with which a client uses the cluster.
-pub struct ClientSettings {
+pub(crate) struct ClientSettings {
     pub home: PathBuf,
     pub address: String,
     pub credential: PathBuf,
@@ -40,7 +40,7 @@ pub struct ClientSettings {
 }
 
 /// A result of a trial.
-pub enum Event {
+pub(crate) enum Event {
     /// The time from the start of the nodes to a first token.
     Loaded(Duration),
     /// A proof that includes loading the prover's weights.
@@ -57,7 +57,7 @@ pub enum Event {
 }
 
 /// The requests of one run.
-pub struct Trial {
+pub(crate) struct Trial {
     client: ClientSettings,
     vocab: u32,
     prompt_tokens: u32,
@@ -79,7 +79,12 @@ struct Session<'a> {
 }
 
 impl Trial {
-    pub fn new(args: &MachineArgs, client: ClientSettings, vocab: u32, started: Instant) -> Self {
+    pub(crate) fn new(
+        args: &MachineArgs,
+        client: ClientSettings,
+        vocab: u32,
+        started: Instant,
+    ) -> Self {
         Self {
             client,
             vocab,
@@ -95,7 +100,7 @@ impl Trial {
     }
 
     /// Makes all requests, and sends each result when it is known.
-    pub fn run(&self, events: &Sender<Event>) -> Result<(), Failure> {
+    pub(crate) fn run(&self, events: &Sender<Event>) -> Result<(), Failure> {
         let session = self.connect(events)?;
         session.wait_for_weights()?;
         session.send(Event::Loaded(self.started.elapsed()));

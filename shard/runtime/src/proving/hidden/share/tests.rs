@@ -44,13 +44,7 @@ fn hidden_registration() -> Registered {
 fn permitted_job(model: &Registered, number: u64, text: &TextOpening) -> JobSpec {
     let ids = vec![HIDDEN_ID, HIDDEN_ID, 4];
     let sequences = vec![Sequence::greedy(2, 1)];
-    let job = JobSpec {
-        model: [9; 32],
-        mode: 1,
-        ids,
-        sequences,
-        permit: None,
-    };
+    let job = JobSpec::new([9; 32], 1, ids, sequences);
     JobSpec {
         permit: Some(make_permit(
             &key(1),
