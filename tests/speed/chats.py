@@ -65,7 +65,7 @@ class Chat:
     nodes: int = 0
     """The nodes of a cluster, which loses one halfway. Without any, `serve` works alone."""
     verify_each: bool = False
-    """Whether each turn is verified before the next, from the checkpoint of the one before. Otherwise all are verified last."""
+    """Whether each turn asks for a continued proof, and is verified before the next. Otherwise all are verified last."""
 
     def measure(self, program: Program) -> Cost:
         openai, obelysk = clients()

@@ -5,7 +5,7 @@ const KEY = "obelysk-key";
 const POLL_SECONDS = 2;
 /** How often a request for a proof is repeated while the server is away, as during a restart. */
 const PROOF_RETRIES = 30;
-/** The proofs that this page can check. Without these parameters, the server would also prove for earlier verifiers. */
+/** The proofs that this page can check. Without these parameters, the server would also prove each turn with its whole history. */
 const PROOF_FORMS = "scope=conversation&grammar=2&continued=true";
 /** The parameter that asks for an answer's compressed proof instead. */
 const COMPRESSED_FORM = "form=compressed";

@@ -304,7 +304,7 @@ impl AnswerRecorder {
                 let Answer { id, ids, prove, .. } = record.answer;
                 let (decoding, requester) = (record.decoding, record.requester);
                 self.proofs
-                    .mark_logged_with(id, entry, ids, sequence, decoding, prove, requester);
+                    .mark_logged(id, entry, ids, sequence, decoding, prove, requester);
             }
         }
         Ok(())

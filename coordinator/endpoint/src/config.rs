@@ -1,8 +1,10 @@
 //! Defines and validates the settings of the API server.
 
-use serde::Deserialize;
+use obelysk_response::reply::{DefaultSampling, DefaultSamplingError, VerifierLevel};
+use serde::{Deserialize, Deserializer};
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::str::FromStr;
 
 /// Selects the answers that are proved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -31,6 +33,39 @@ pub enum Sampling {
     Lenient,
     /// Rejects the request.
     Strict,
+}
+
+/// The operator's choice of a default sampling.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub enum SamplingSetting {
+    /// Requests without a temperature are greedy.
+    #[default]
+    Greedy,
+    /// Each model gets what its `generation_config.json` recommends.
+    Model,
+    /// All models get this.
+    Given(DefaultSampling),
+}
+
+impl FromStr for SamplingSetting {
+    type Err = DefaultSamplingError;
+
+    fn from_str(text: &str) -> Result<Self, DefaultSamplingError> {
+        match text {
+            "greedy" => Ok(Self::Greedy),
+            "model" => Ok(Self::Model),
+            _ => text.parse().map(Self::Given),
+        }
+    }
+}
+
+impl TryFrom<String> for SamplingSetting {
+    type Error = DefaultSamplingError;
+
+    fn try_from(text: String) -> Result<Self, DefaultSamplingError> {
+        text.parse()
+    }
 }
 
 /// Settings of the API server. Every field has a default.
@@ -66,14 +101,38 @@ pub struct EndpointConfig {
     pub max_waiting: usize,
     /// Maximum number of answers waiting for their proofs.
     pub max_unproved: usize,
-    /// Seconds that an answer waits for others to join its proof batch. A conversation waits six
-    /// times as long for its next turn.
+    /// Seconds that an answer waits for others to join its proof batch, or for its next turn.
     pub batch_wait_s: u64,
-    /// Token budget of a batch of answers that share one proof, or 0 to follow `max_tokens`. A
-    /// conversation may exceed it; 1 turns all sharing off.
+    /// Token budget of a batch of answers that share one proof, or 0 to follow `max_tokens`.
+    /// 1 turns all sharing off.
     pub batch_tokens: usize,
     /// Days after which proofs are deleted; 0 keeps them forever.
     pub keep_proofs_days: u64,
+    /// The models whose weights the operator declares public.
+    pub public_models: Vec<String>,
+    /// The sampling of requests without a temperature.
+    pub default_sampling: SamplingSetting,
+    /// The expected wait for a proof beyond which requests are refused, in seconds; 0 for no limit.
+    pub max_proof_delay_s: u64,
+    /// The limit on the size of the stored proofs; 0 for none.
+    pub max_proof_bytes: u64,
+    /// Whether clients can demand compressed proofs.
+    pub compress: bool,
+    /// The address of the port for monitoring; empty for none.
+    pub metrics_listen: String,
+    /// The bucket in which several servers share their state; empty for none.
+    pub shared: String,
+    /// The file with the key of that state.
+    pub shared_key: PathBuf,
+    /// The level of responses. A file may name it, although servers have only one.
+    #[serde(deserialize_with = "served_level")]
+    pub oldest_verifier: Option<VerifierLevel>,
+}
+
+fn served_level<'de, D: Deserializer<'de>>(input: D) -> Result<Option<VerifierLevel>, D::Error> {
+    let level = VerifierLevel::deserialize(input)?;
+    level.check_served().map_err(serde::de::Error::custom)?;
+    Ok(Some(level))
 }
 
 impl Default for EndpointConfig {
@@ -95,6 +154,15 @@ impl Default for EndpointConfig {
             batch_wait_s: 10,
             batch_tokens: 0,
             keep_proofs_days: 90,
+            public_models: Vec::new(),
+            default_sampling: SamplingSetting::Greedy,
+            max_proof_delay_s: 0,
+            max_proof_bytes: 0,
+            compress: false,
+            metrics_listen: String::new(),
+            shared: String::new(),
+            shared_key: PathBuf::new(),
+            oldest_verifier: None,
         }
     }
 }
@@ -181,6 +249,32 @@ impl EndpointConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shipped_file_is_the_default() {
+        let shipped: EndpointConfig =
+            toml::from_str(include_str!("../../../configs/serve.toml")).unwrap();
+        assert_eq!(shipped, EndpointConfig::default());
+        shipped.validate(false).unwrap();
+    }
+
+    #[test]
+    fn errors_name_the_setting_or_its_line() {
+        let parse = toml::from_str::<EndpointConfig>;
+        let text = "oldest_verifier = '0.2.2'\nmode = 1\ndefault_sampling = 'model'";
+        let settings = parse(text).unwrap();
+        assert_eq!(settings.mode, 1);
+        assert_eq!(settings.default_sampling, SamplingSetting::Model);
+        for (text, expected) in [
+            ("oldest_verifer = '0.2.0'", "`oldest_verifer`"),
+            ("oldest_verifier = '0.2.1'", "cannot be 0.2.1"),
+            ("default_sampling = 'top_p=0.9'", "needs a `temperature`"),
+            ("\nmax_tokens = 'many'", "line 2"),
+        ] {
+            let error = parse(text).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
 
     #[test]
     fn old_spellings_of_values_are_accepted() {

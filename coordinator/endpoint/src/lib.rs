@@ -38,7 +38,6 @@ mod scoring;
 pub mod seed;
 mod server;
 mod service;
-mod settings;
 pub mod shared;
 mod slots;
 mod structured;
@@ -49,7 +48,7 @@ mod usage;
 pub mod web;
 
 pub use cluster::ClusterGeneration;
-pub use config::{EndpointConfig, EndpointError, Prove, Sampling};
+pub use config::{EndpointConfig, EndpointError, Prove, Sampling, SamplingSetting};
 pub use engine::{EncodeError, encode};
 pub use id::{ProofId, random};
 pub use model::{Model, ServedModel};
@@ -60,6 +59,5 @@ pub use rebuild::{RebuildError, rebuild_prompt, rebuild_prompt_with, skipped_par
 pub use sampling_json::SamplingJson;
 pub use server::{Endpoint, EndpointOptions};
 pub use service::ProofBudget;
-pub use settings::{EndpointSettings, SamplingSetting};
 pub use token_limit::EARLIER_DEFAULT_TOKENS;
 pub use tree::Tree;

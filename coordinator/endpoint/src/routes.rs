@@ -276,7 +276,7 @@ async fn proofs(
     query: Result<Query<ProofQuery>, QueryRejection>,
 ) -> HandlerResult {
     // A malformed query is treated like an empty one.
-    let wanted = query.map_or(Variant::Released, |query| query.variant());
+    let wanted = query.map_or(Variant::Own, |query| query.variant());
     let proofs = &service.recorder.proofs;
     service.recorder.catch_up().await;
     let ids = proofs.latest_ids(caller.id(), MAX_LISTED_PROOFS);
@@ -295,11 +295,9 @@ struct ProofQuery {
     /// Maximum time to wait, in seconds.
     #[serde(default)]
     wait: u64,
-    /// `conversation` if the client's verifier accepts a conversation's proof.
+    /// `conversation` if the client's verifier accepts a stored proof of a whole conversation.
     scope: Option<String>,
-    /// The newest grammar that it knows. Every verifier that sends `scope` knows grammar 2.
-    grammar: Option<String>,
-    /// `true` if it keeps checkpoints. Every such verifier also accepts a conversation's proof.
+    /// `true` if it also follows a continued proof's parents.
     continued: Option<String>,
     /// `compressed` if it wants the compressed proof, and no other.
     form: Option<String>,
@@ -315,14 +313,12 @@ impl ProofQuery {
     fn variant(&self) -> Variant {
         if self.form.as_deref() == Some("compressed") {
             Variant::Compressed
-        } else if self.grammar.as_deref() == Some("1") {
-            Variant::Released
         } else if self.continued.as_deref() == Some("true") {
             Variant::Continued
         } else if self.scope.as_deref() == Some("conversation") {
-            Variant::Preferred
+            Variant::Conversation
         } else {
-            Variant::Released
+            Variant::Own
         }
     }
 }
@@ -459,7 +455,8 @@ async fn proof_file(
     let mut query = ProofQuery::read(query)?;
     let proofs = service.recorder.proofs.clone();
     // A client that sleeps and then downloads would have found this proof ready.
-    if query.wait == 0 && query.variant() == Variant::Released && proofs.is_late(id) {
+    let wants_own = matches!(query.variant(), Variant::Own | Variant::Conversation);
+    if query.wait == 0 && wants_own && proofs.is_late(id) {
         query.wait = MAX_WAIT_S;
     }
     // No compressed proof is made unasked, so asking for its file is the demand.

@@ -1,5 +1,5 @@
-//! Decides which requests belong to one tenant. Only those share prefix caches, batches,
-//! conversations and the parents of continued proofs, because each of these reveals tokens.
+//! Decides which requests belong to one tenant. Only those share prefix caches, batches
+//! and the parents of continued proofs, because each of these reveals tokens.
 //! Requests that name no user may come from different people, so no proof of one shows another's text.
 
 use obelysk_protocol::transcript::Digest;

@@ -12,7 +12,7 @@ use crate::keys::KeyFile;
 use crate::log::{DataKey, Log};
 use crate::metrics::{self, Metrics};
 use crate::model::{Model, Placement, ServedModel};
-use crate::proofs::{Batching, ProofQueue, Proofs, Prover, work};
+use crate::proofs::{Batching, ProofQueue, Proofs, Prover, QueueSettings, work};
 use crate::reservation::Reservations;
 use crate::routes::router;
 use crate::seed::{HiddenSampling, SeedSigner};
@@ -127,43 +127,6 @@ impl Endpoint {
     pub async fn start(
         config: EndpointConfig,
         models: Vec<ServedModel>,
-        folder: &Path,
-        prover: Box<dyn Prover>,
-    ) -> Result<Self, EndpointError> {
-        Self::start_with(config, models, None, folder, prover).await
-    }
-
-    /// Like [`Self::start`], but the models that `cluster` names generate on its nodes.
-    ///
-    /// # Errors
-    /// As [`Self::start`].
-    pub async fn start_with(
-        config: EndpointConfig,
-        models: Vec<ServedModel>,
-        cluster: Option<ClusterGeneration>,
-        folder: &Path,
-        prover: Box<dyn Prover>,
-    ) -> Result<Self, EndpointError> {
-        Self::start_with_options(
-            config,
-            models,
-            EndpointOptions {
-                clusters: Vec::from_iter(cluster),
-                ..EndpointOptions::default()
-            },
-            folder,
-            prover,
-        )
-        .await
-    }
-
-    /// Like [`Self::start`], with further options.
-    ///
-    /// # Errors
-    /// As [`Self::start`].
-    pub async fn start_with_options(
-        config: EndpointConfig,
-        models: Vec<ServedModel>,
         options: EndpointOptions,
         folder: &Path,
         prover: Box<dyn Prover>,
@@ -267,21 +230,17 @@ impl Endpoint {
             None => open_own_log(folder, data_key.as_ref())?,
         };
         let seed_signer = Arc::new(SeedSigner::open(folder)?);
-        let model_ids: Vec<_> = models.iter().map(|model| model.registered.id()).collect();
-        let proofs = Proofs::restore_with_key(
-            folder,
-            &folder.join(LOG_FOLDER),
-            data_key.as_ref(),
-            &lines,
-            &model_ids,
+        let queue_settings = QueueSettings {
+            models: models.iter().map(|model| model.registered.id()).collect(),
+            refusals,
             batching,
-            false,
-        )?;
+            data_key,
+        };
+        let proofs = Proofs::restore(folder, &lines, queue_settings)?;
         let usage = Arc::new(MonthlyUsage::of_log(lines.iter().map(|(line, _)| line)));
         drop(lines);
         proofs.start_archiving();
         proofs.set_max_bytes(max_proof_bytes);
-        proofs.set_refusals(refusals);
         proofs.set_key_lists(key_lists);
         if let Some(limit) = max_in_flight {
             ProofQueue(proofs.clone()).set_max_in_flight(limit);

@@ -1,13 +1,12 @@
-//! Tests that the turns of a conversation share one proof, that a server cannot cheat with it, and
-//! that released clients still get a proof of each turn.
+//! Tests that the turns of a chat get proofs that continue each other, that a plain download is a turn's
+//! own proof, and that stored proofs of whole conversations are served, erased and cannot be abused.
 
 use crate::endpoint::{Server, download};
 use crate::engine_server::Dialect;
-use crate::faults::wait_until;
 use crate::nodes::{coordinator_with, node, token};
 use crate::receipts::{CHAT, assert_fails, exchange, operator_audit, save, with};
 use crate::seeds::{copy_private_folder, golden_path};
-use crate::structured;
+use crate::served_chains::{CONTINUED, PATIENT, grouped_home};
 use crate::toy::{TestHome, folder_contents};
 use crate::upstream::{InexactEngine, audit, decoder_home, fetch_proof};
 use obelysk_model::import::TextTokenizer;
@@ -16,14 +15,9 @@ use obelysk_sdk::{
     Mismatch, Model, ResponseError, ResponseOptions, ResponseVerifier, VerifiedResponse,
 };
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 
 const COMPLETIONS: &str = "/v1/completions";
-const PREFERRED: &str = "scope=conversation&grammar=2";
-/// With this delay, only a waiting client starts a proof.
-const PATIENT: [&str; 2] = ["--batch-wait", "1h"];
-/// The messages to which the toy model replies with text that gives the same tokens again.
-const MESSAGES: [&str; 10] = ["a", "a", "b", "a", "a", "a", "a", "a", "a", "a"];
+const CONVERSATION: &str = "scope=conversation&grammar=2";
 const END_TOKEN: u32 = 5;
 
 fn verifier(home: &TestHome) -> ResponseVerifier {
@@ -54,6 +48,25 @@ fn proofs_of(home: &TestHome, server: &Server, turns: &[Value]) -> Vec<usize> {
     turns.iter().map(number).collect()
 }
 
+/// Verifies each turn without any checkpoint, and returns the tokens that its proof inherits, if that is a
+/// continued one.
+#[track_caller]
+fn inherited(home: &TestHome, server: &Server, turns: &[Value]) -> Vec<Option<usize>> {
+    let verifier = verifier(home).server(&format!("http://{}/v1", server.address));
+    let count = |turn: &Value| {
+        let verified = verify(&verifier, turn).unwrap_or_else(|error| panic!("{error}: {turn}"));
+        let choice = &verified.choices[0];
+        choice.checkpoint.as_ref().map(|_| choice.inherited_tokens)
+    };
+    turns.iter().map(count).collect()
+}
+
+/// Returns the number of tokens that a turn's proof hands on.
+fn rows(turn: &Value) -> Option<usize> {
+    let tokens = turn["response"]["usage"]["total_tokens"].as_u64()?;
+    Some(tokens as usize - 1)
+}
+
 fn warnings(verified: &VerifiedResponse) -> String {
     verified.warnings.concat()
 }
@@ -62,45 +75,13 @@ fn file_count(home: &TestHome, folder: &str) -> usize {
     folder_contents(&home.path(&format!("home/serve/{folder}"))).len()
 }
 
-/// Returns the file of each entry's released proof, as a program that reads the folder finds it.
-fn released_files(home: &TestHome) -> BTreeMap<u64, String> {
-    let outcomes = String::from_utf8(home.read("home/serve/proofs.jsonl")).unwrap();
-    let mut files = BTreeMap::new();
-    for line in outcomes.lines() {
-        let outcome: Value = serde_json::from_str(line).unwrap_or_default();
-        for entry in outcome["entries"].as_array().into_iter().flatten() {
-            let file = format!(
-                "home/serve/proofs/{}.obk",
-                outcome["file"].as_str().unwrap()
-            );
-            files.insert(entry[0].as_u64().unwrap(), file);
-        }
-    }
-    files
-}
-
 fn route(turn: &Value) -> String {
     format!("/v1/proofs/{}", turn["response"]["id"].as_str().unwrap())
 }
 
-fn preferred_state(server: &Server, turn: &Value) -> Value {
-    let path = format!("{}?{PREFERRED}", route(turn));
+fn conversation_state(server: &Server, turn: &Value) -> Value {
+    let path = format!("{}?{CONVERSATION}", route(turn));
     server.get(&path, &[]).json()["state"].take()
-}
-
-/// Holds a chat in which the client sends the history as text.
-fn chat(server: &Server, turns: usize) -> Vec<Value> {
-    let mut messages = Vec::new();
-    let turn = |text: &&str| {
-        messages.push(json!({ "role": "user", "content": text }));
-        let request =
-            json!({ "model": "tiny", "user": "ann", "messages": messages, "max_tokens": 2 });
-        let turn = exchange(server, CHAT, &request);
-        let content = &turn["response"]["choices"][0]["message"]["content"];
-        messages.push(json!({ "role": "assistant", "content": content }));
-        turn
-    };
-    MESSAGES[..turns].iter().map(turn).collect()
 }
 
 fn ids(list: &Value) -> Vec<u32> {
@@ -220,6 +201,7 @@ fn a_server_cannot_cheat_with_the_proof_of_a_conversation() {
     let server = Server::start(&home, &["--prove", "none"]);
     let [first, second, third] = converse(&server, [greedy(), greedy(), greedy()]);
     let of_other_user = follow(&server, &first, 71, greedy());
+    let mut stopped = follow(&server, &first, 70, json!({ "stream": true }));
     drop(server);
     let cheater = Cheater { home };
     let text = [prompt(&third), reply(&third)].concat();
@@ -255,6 +237,15 @@ fn a_server_cannot_cheat_with_the_proof_of_a_conversation() {
     assert_eq!(rejection(&honest, &extended), inexact);
     assert!(warnings(&verify(&honest, &longer).unwrap()).contains("cut the answer off"));
 
+    // A client that stops reading a stream and goes on has an unfinished turn in the middle.
+    stopped["request"]["max_tokens"] = json!(50);
+    stopped["response"].as_array_mut().unwrap().truncate(1);
+    let mut options = ResponseOptions::default();
+    options.unfinished = true;
+    let lenient = verifier(&cheater.home).options(options);
+    let lenient = lenient.proof(cheater.home.read("forged.obk"));
+    assert!(warnings(&verify(&lenient, &stopped).unwrap()).contains("unfinished"));
+
     for sampled in [top_k(7), json!({ "temperature": 2, "seed": 7 })] {
         for turn in [&first, &second] {
             let mismatch = rejection(&honest, &claim_sampled(turn, sampled.clone()));
@@ -284,23 +275,32 @@ fn a_server_cannot_cheat_with_the_proof_of_a_conversation() {
 }
 
 #[test]
-fn ten_turns_are_proved_once_and_audited_one_by_one() {
-    let home = decoder_home();
+#[ignore = "slow"]
+fn turns_continue_each_other_and_are_downloaded_and_audited_one_by_one() {
+    let home = grouped_home();
     let server = Server::start(&home, &PATIENT);
-    let turns = chat(&server, 10);
-    assert_eq!(proofs_of(&home, &server, &turns), [0; 10]);
+    let turns = converse(&server, [greedy(), top_k(1), greedy()]);
+    // The verifier of the last turn finds the others by itself.
+    assert_eq!(inherited(&home, &server, &turns[2..]), [rows(&turns[1])]);
     assert_eq!(
-        (file_count(&home, "proofs"), file_count(&home, "proofs-2")),
-        (0, 1)
+        inherited(&home, &server, &turns[..2]),
+        [Some(0), rows(&turns[0])]
     );
-    let listed = server.get(&format!("/v1/proofs?{PREFERRED}"), &[]).json();
-    let url = listed["data"][9]["file_url"].as_str().unwrap();
-    download(&server, url, &home.path("p.obk"));
-    structured::verify(&home, &turns[3]["request"], &turns[3]["response"]).expect(0);
-    // Without a request, nothing says which tokens are the model's.
-    assert_fails(home.run(&["verify", "p.obk", "--model", "tiny"]), "own");
+    let counts = || ["proofs", "proofs-2", "proofs-3"].map(|folder| file_count(&home, folder));
+    assert_eq!(counts(), [0, 0, 3]);
 
-    save(&home, &turns[1..2]);
+    // This client downloads without waiting, long after its answer.
+    download(
+        &server,
+        &format!("{}/proof.obk", route(&turns[2])),
+        &home.path("p.obk"),
+    );
+    let verdict = home.run(&["verify", "p.obk", "--model", "tiny", "--json"]);
+    let whole = [prompt(&turns[2]), reply(&turns[2])].concat();
+    assert_eq!(ids(&verdict.expect(0).json()["ids"]), whole);
+    assert_eq!(counts(), [1, 0, 3]);
+
+    save(&home, &turns[..1]);
     let receipts = ["--prove", "--receipts", "receipts.jsonl"];
     operator_audit(&home, &[]).expect(0);
     audit(
@@ -315,84 +315,47 @@ fn ten_turns_are_proved_once_and_audited_one_by_one() {
         report["entries"][0]["proof"][0].as_str().unwrap()
     );
     let audited = verifier(&home).proof(home.read(&file));
-    verify(&audited, &turns[1]).unwrap();
+    verify(&audited, &turns[0]).unwrap();
     assert_eq!(rejection(&audited, &turns[2]), Mismatch::Prompt(0));
 }
 
 #[test]
 #[ignore = "slow"]
-fn sampled_turns_share_the_proof_only_with_a_small_top_k() {
-    let home = decoder_home();
+fn branches_continue_their_turn_and_other_users_inherit_nothing() {
+    let home = grouped_home();
     let server = Server::start(&home, &PATIENT);
-    let key = server.get("/v1/models/tiny", &[]).json()["obelysk"]["seed_key"].take();
-    let nonce = json!({ "temperature": 1, "top_k": 64, "top_p": 0.9, "seed_key": key, "seed_nonce": "0123456789abcdef" });
-    let turns = converse(
-        &server,
-        [
-            top_k(1),
-            greedy(),
-            json!({ "temperature": 2, "seed": 3 }),
-            top_k(4),
-            json!({ "response_format": structured::json_format(&json!({ "type": "integer" })) }),
-            nonce,
-        ],
-    );
-    assert_eq!(proofs_of(&home, &server, &turns), [0, 0, 1, 0, 2, 0]);
-    let path = format!("{}/proof.obk?{PREFERRED}", route(&turns[0]));
-    download(&server, &path, &home.path("p.obk"));
-    let offline = verifier(&home).proof(home.read("p.obk"));
-    for turn in [&turns[0], &turns[3]] {
-        assert!(!verify(&offline, turn).unwrap().choices[0].server_chose_sampling);
-        for other in [top_k(9), with(&turn["request"], json!({ "top_k": 21 }))] {
-            let fields =
-                json!({ "temperature": 2, "top_k": other["top_k"], "seed": other["seed"] });
-            rejection(&offline, &claim_sampled(turn, fields));
-        }
-        let mut as_greedy = asked(
-            turn,
-            json!({ "temperature": 0, "top_k": null, "seed": null }),
-        );
-        as_greedy["response"]["obelysk"].take();
-        assert!(matches!(
-            rejection(&offline, &as_greedy),
-            Mismatch::Inexact { .. } | Mismatch::Sampling(_)
-        ));
-    }
-    rejection(&offline, &claim_sampled(&turns[1], top_k(7)));
-
-    // Without the field that names the server's seed, only a turn's own proof has it.
-    let mut unseeded = follow(
-        &server,
-        &turns[5],
-        70,
-        json!({ "temperature": 1, "top_k": 5 }),
-    );
-    let last = follow(&server, &unseeded, 70, greedy());
-    let named = unseeded.clone();
-    unseeded["response"]["obelysk"].take();
+    let [first, second] = converse(&server, [greedy(), greedy()]);
+    let branch = follow(&server, &first, 71, greedy());
+    let of_other_user = follow(&server, &second, 70, json!({ "user": "other" }));
+    // The second turn's proof also has a row for the first turn's last token.
+    let expected = [rows(&first).map(|rows| rows + 1), None];
     assert_eq!(
-        proofs_of(&home, &server, &[named, last, unseeded]),
-        [0, 0, 1]
+        inherited(&home, &server, &[branch, of_other_user]),
+        expected
     );
 }
 
 #[test]
-#[ignore = "slow"]
-fn retries_branches_and_other_users_get_proofs_that_cover_them() {
+fn the_turns_of_a_model_without_layer_groups_share_a_batch() {
     let home = decoder_home();
     let server = Server::start(&home, &PATIENT);
-    let [first, second] = converse(&server, [greedy(), greedy()]);
-    let retry = follow(&server, &first, 70, greedy());
-    let branch = follow(&server, &first, 71, greedy());
-    let of_other_user = follow(&server, &second, 70, json!({ "user": "other" }));
-    let after_branch = follow(&server, &branch, 70, greedy());
-    let turns = [first, second, retry, branch, after_branch, of_other_user];
-    assert_eq!(proofs_of(&home, &server, &turns), [0, 0, 0, 1, 1, 2]);
-    // Turns that arrive after a proof was made get a new one.
-    let third = follow(&server, &turns[1], 72, greedy());
-    let fourth = follow(&server, &third, 70, greedy());
-    let later = [turns[0].clone(), third, fourth];
-    assert_eq!(proofs_of(&home, &server, &later), [0, 1, 1]);
+    let turns = converse(&server, [greedy(), greedy()]);
+    assert_eq!(proofs_of(&home, &server, &turns), [0, 0]);
+    assert_eq!(file_count(&home, "proofs"), 1);
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_turns_of_an_upstream_continue_each_other() {
+    let home = grouped_home();
+    let upstream = InexactEngine::start(&home, Dialect::Vllm);
+    let url = upstream.engine.url();
+    let server = Server::start(&home, &[&PATIENT[..], &["--upstream", &url]].concat());
+    let turns = converse(&server, [greedy(), json!({ "logprobs": 1 })]);
+    assert_eq!(
+        inherited(&home, &server, &turns),
+        [Some(0), rows(&turns[0])]
+    );
 }
 
 /// Registers a decoder with default settings and a template that describes tools.
@@ -419,7 +382,8 @@ fn home_with_tools() -> TestHome {
 }
 
 #[test]
-fn tool_results_join_a_conversation_and_rewritten_histories_do_not() {
+#[ignore = "slow"]
+fn tool_results_continue_a_chat_and_rewritten_histories_do_not() {
     let home = home_with_tools();
     let server = Server::start(&home, &PATIENT);
     let tools = json!([{ "type": "function", "function": { "name": "f", "parameters": {} } }]);
@@ -448,145 +412,13 @@ fn tool_results_join_a_conversation_and_rewritten_histories_do_not() {
     let rewritten = after(json!("é"), greedy());
     let result = after(content(&first), top_k(1));
     let turns = [first, result, rewritten];
-    assert_eq!(proofs_of(&home, &server, &turns), [0, 0, 1]);
+    let expected = [Some(0), rows(&turns[0]), None];
+    assert_eq!(inherited(&home, &server, &turns), expected);
 
     // The scale of the logits gives a server no choice in either turn.
     let online = verifier(&home).server(&format!("http://{}/v1", server.address));
     assert_eq!(warnings(&verify(&online, &turns[0]).unwrap()), "");
     assert_eq!(warnings(&verify(&online, &turns[1]).unwrap()), "");
-}
-
-/// The log does not say whether a request's limit or the server ended a reply.
-#[test]
-fn a_reply_whose_end_the_proof_would_hide_keeps_its_own_proof() {
-    let home = decoder_home();
-    let server = Server::start(&home, &PATIENT);
-    let unproved = json!({ "max_tokens": 5, "prove": false });
-    let whole = complete(&server, &[0, 50, 60], unproved);
-    let cut = complete(&server, &[0, 50, 60], greedy());
-    let second = follow(&server, &whole, 70, greedy());
-    let third = follow(&server, &second, 70, greedy());
-    let turns = [cut, second, third];
-    assert_eq!(proofs_of(&home, &server, &turns), [0, 1, 1]);
-
-    // A client that stops reading a stream and goes on has an unfinished turn in the middle.
-    let streamed = with(&turns[1]["request"], json!({ "stream": true }));
-    let mut stopped = exchange(&server, COMPLETIONS, &streamed);
-    stopped["request"]["max_tokens"] = json!(50);
-    stopped["response"].as_array_mut().unwrap().truncate(1);
-    let path = format!("{}/proof.obk?{PREFERRED}", route(&turns[1]));
-    download(&server, &path, &home.path("p.obk"));
-    let mut options = ResponseOptions::default();
-    options.unfinished = true;
-    let offline = verifier(&home).options(options).proof(home.read("p.obk"));
-    assert!(warnings(&verify(&offline, &stopped).unwrap()).contains("unfinished"));
-}
-
-#[test]
-fn the_turns_of_an_upstream_share_a_proof() {
-    let home = decoder_home();
-    let upstream = InexactEngine::start(&home, Dialect::Vllm);
-    let url = upstream.engine.url();
-    let server = Server::start(&home, &[&PATIENT[..], &["--upstream", &url]].concat());
-    let turns = converse(&server, [greedy(), json!({ "logprobs": 1 }), greedy()]);
-    assert_eq!(proofs_of(&home, &server, &turns), [0, 1, 0]);
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_released_client_gets_a_proof_of_each_turn() {
-    let home = decoder_home();
-    let server = Server::start(&home, &["--batch-wait", "1s"]);
-    let [first, second] = converse(&server, [greedy(), greedy()]);
-    let accepts_own_proof = |turn: &Value| {
-        let verify = ["verify", "p.obk", "--model", "tiny", "--json"];
-        let verdict = home.run(&verify).expect(0).json();
-        let whole = [prompt(turn), reply(turn)].concat();
-        assert!(
-            ids(&verdict["ids"])
-                .windows(whole.len())
-                .any(|ids| ids == whole)
-        );
-    };
-    proofs_of(&home, &server, std::slice::from_ref(&second));
-    // This client downloads without waiting, long after its answer.
-    download(
-        &server,
-        &format!("{}/proof.obk", route(&first)),
-        &home.path("p.obk"),
-    );
-    accepts_own_proof(&first);
-
-    // Its key now gets such proofs unasked, and a list queues the missing ones.
-    let third = follow(&server, &second, 70, greedy());
-    let fourth = follow(&server, &third, 70, greedy());
-    let shared_files = file_count(&home, "proofs-2");
-    proofs_of(&home, &server, &[third, fourth.clone()]);
-    assert_eq!(file_count(&home, "proofs-2"), shared_files);
-    server.get("/v1/proofs", &[]);
-    wait_until("each turn has a released proof", || {
-        released_files(&home).len() == 4
-    });
-    for turn in [&second, &fourth] {
-        fetch_proof(&home, &server, &turn["response"]["id"], "p.obk");
-        accepts_own_proof(turn);
-    }
-}
-
-#[test]
-#[ignore = "slow"]
-fn an_encrypted_conversation_survives_restarts_and_is_erased_with_any_turn() {
-    let home = decoder_home();
-    let server = Server::start(&home, &[&PATIENT[..], &["--encrypt-log"]].concat());
-    let turns = converse(&server, [greedy(), top_k(1), greedy()]);
-    drop(server);
-    let server = Server::start(&home, &PATIENT);
-    assert_eq!(proofs_of(&home, &server, &turns), [0; 3]);
-    drop(server);
-    let server = Server::start(&home, &PATIENT);
-    assert_eq!(preferred_state(&server, &turns[1]), "proved");
-    let path = format!("{}/proof.obk?{PREFERRED}", route(&turns[1]));
-    download(&server, &path, &home.path("shared.obk"));
-    let (_, stored) = folder_contents(&home.path("home/serve/proofs-2")).remove(0);
-    let start = &home.read("shared.obk")[..32];
-    assert!(!stored.windows(32).any(|bytes| bytes == start));
-    fetch_proof(&home, &server, &turns[2]["response"]["id"], "p.obk");
-    drop(server);
-
-    let erased = home.run(&["log", "erase", "2", "--json"]).expect(0).json();
-    assert_eq!(erased["proofs_lost"], 2);
-    assert_eq!(
-        file_count(&home, "proofs") + file_count(&home, "proofs-2"),
-        0
-    );
-    let server = Server::start(&home, &PATIENT);
-    for turn in turns.iter().rev() {
-        assert_eq!(preferred_state(&server, turn), "expired");
-        server.post(&format!("{}?{PREFERRED}", route(turn)), &[], &json!({}));
-    }
-    assert_eq!(preferred_state(&server, &turns[2]), "failed");
-    assert_eq!(proofs_of(&home, &server, &turns[..2]), [0, 0]);
-    download(&server, &path, &home.path("p.obk"));
-    let offline = verifier(&home).proof(home.read("p.obk"));
-    assert_eq!(rejection(&offline, &turns[2]), Mismatch::Prompt(0));
-}
-
-#[test]
-#[ignore = "slow"]
-fn waiting_turns_do_not_fill_the_queue_and_sharing_can_be_turned_off() {
-    let home = decoder_home();
-    home.write("serve.toml", b"batch_wait_s = 3600\nmax_unproved = 4\n");
-    let server = Server::start(&home, &["--config", "serve.toml"]);
-    let turns = converse(&server, [greedy(), greedy(), greedy()]);
-    wait_until("the first turns are proved unasked", || {
-        preferred_state(&server, &turns[0]) == "proved"
-    });
-    drop(server);
-
-    home.write("serve.toml", b"batch_tokens = 1\n");
-    let server = Server::start(&home, &["--config", "serve.toml", "--state", "alone"]);
-    let turns = converse(&server, [greedy(), greedy()]);
-    assert_eq!(proofs_of(&home, &server, &turns), [0, 1]);
 }
 
 #[test]
@@ -602,8 +434,9 @@ fn the_queue_limits_only_requests_that_need_a_proof() {
 }
 
 #[test]
-fn a_cluster_proves_the_same_conversation() {
-    let home = decoder_home();
+#[ignore = "slow"]
+fn a_cluster_proves_waiting_turns_one_after_the_other() {
+    let home = grouped_home();
     let cluster = TestHome::empty();
     let model = home.path("home/models/tiny").display().to_string();
     let admin = cluster.path("home/coordinator/admin.toml");
@@ -617,29 +450,79 @@ fn a_cluster_proves_the_same_conversation() {
     ];
     let server = Server::start(&home, &[&PATIENT[..], &remote].concat());
     let turns = converse(&server, [greedy(), top_k(1), greedy()]);
-    assert_eq!(proofs_of(&home, &server, &turns), [0; 3]);
-    let stored = folder_contents(&golden_path("conversation-1/serve/proofs-2"));
-    assert!(folder_contents(&home.path("home/serve/proofs-2")) == stored);
-    fetch_proof(&home, &server, &turns[0]["response"]["id"], "p.obk");
-    home.run(&["verify", "p.obk", "--model", "tiny"]).expect(0);
+    assert_eq!(inherited(&home, &server, &turns[2..]), [rows(&turns[1])]);
+    assert_eq!(inherited(&home, &server, &turns[1..2]), [rows(&turns[0])]);
 }
 
-#[test]
-fn a_stored_conversation_stays_valid() {
+/// Returns a home with the stored proof of three turns, the second of which has `top_k(1)`.
+fn stored_conversation() -> (TestHome, Vec<Value>) {
     let home = decoder_home();
     copy_private_folder(
         &golden_path("conversation-1/serve"),
         &home.path("home/serve"),
     );
-    let saved = std::fs::read_to_string(golden_path("conversation-1/receipts.jsonl")).unwrap();
-    let turns: Vec<Value> = saved
-        .lines()
-        .map(|line| serde_json::from_str(line).unwrap())
-        .collect();
     home.write("serve.toml", b"keep_proofs_days = 0\n");
+    let saved = std::fs::read_to_string(golden_path("conversation-1/receipts.jsonl")).unwrap();
+    let turns = saved.lines().map(|line| line.parse().unwrap()).collect();
+    (home, turns)
+}
+
+#[test]
+fn a_stored_conversation_stays_valid_but_only_for_its_own_sampling() {
+    let (home, turns) = stored_conversation();
     let server = Server::start(&home, &["--config", "serve.toml"]);
     for turn in &turns {
-        assert_eq!(preferred_state(&server, turn), "proved");
+        assert_eq!(conversation_state(&server, turn), "proved");
     }
     assert_eq!(proofs_of(&home, &server, &turns), [0; 3]);
+    assert_eq!(file_count(&home, "proofs"), 0);
+
+    let path = format!("{}/proof.obk?{CONTINUED}", route(&turns[0]));
+    download(&server, &path, &home.path("p.obk"));
+    // Without a request, nothing says which tokens are the model's.
+    assert_fails(home.run(&["verify", "p.obk", "--model", "tiny"]), "own");
+    let offline = verifier(&home).proof(home.read("p.obk"));
+    let sampled = &turns[1];
+    assert!(!verify(&offline, sampled).unwrap().choices[0].server_chose_sampling);
+    for other in [top_k(9), with(&top_k(1), json!({ "top_k": 21 }))] {
+        rejection(&offline, &claim_sampled(sampled, other));
+    }
+    let mut as_greedy = asked(
+        sampled,
+        json!({ "temperature": 0, "top_k": null, "seed": null }),
+    );
+    as_greedy["response"]["obelysk"].take();
+    assert!(matches!(
+        rejection(&offline, &as_greedy),
+        Mismatch::Inexact { .. } | Mismatch::Sampling(_)
+    ));
+    rejection(&offline, &claim_sampled(&turns[2], top_k(7)));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_stored_conversation_is_erased_with_any_turn_and_the_others_are_proved_again() {
+    let (home, turns) = stored_conversation();
+    let server = Server::start(&home, &["--config", "serve.toml"]);
+    fetch_proof(&home, &server, &turns[2]["response"]["id"], "p.obk");
+    home.run(&["verify", "p.obk", "--model", "tiny"]).expect(0);
+    drop(server);
+
+    let erased = home.run(&["log", "erase", "2", "--json"]).expect(0).json();
+    assert_eq!(erased["proofs_lost"], 2);
+    assert_eq!(
+        file_count(&home, "proofs") + file_count(&home, "proofs-2"),
+        0
+    );
+    let server = Server::start(&home, &["--config", "serve.toml"]);
+    for turn in &turns {
+        assert_eq!(conversation_state(&server, turn), "expired");
+    }
+    let demand = format!("{}?{CONVERSATION}", route(&turns[2]));
+    assert_eq!(
+        server.post(&demand, &[], &json!({})).json()["state"],
+        "failed"
+    );
+    assert_eq!(proofs_of(&home, &server, &turns[..2]), [0, 1]);
+    assert_eq!(file_count(&home, "proofs-2"), 0);
 }

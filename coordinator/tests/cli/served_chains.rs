@@ -166,7 +166,7 @@ fn run_agent(home: &TestHome, server: &Server, letter: &str, fields: &Value) -> 
 }
 
 #[test]
-fn strict_and_sampled_steps_cost_their_new_tokens_and_released_clients_get_format_4() {
+fn strict_and_sampled_steps_cost_their_new_tokens_and_plain_downloads_get_format_4() {
     let home = scripted_home();
     let server = Server::start(&home, &PATIENT);
     let model = server.get("/v1/models/tiny", &[]).json();
@@ -326,17 +326,14 @@ fn a_state_says_why_a_proof_is_not_continued() {
     };
     let home = grouped_home();
     let server = Server::start(&home, &PATIENT);
-    let first = complete(&server, &first_prompt(), json!({ "user": "a" }));
-    let waiting = server.get(&format!("/v1/proofs/{}?{CONTINUED}", id(&first)), &[]);
-    assert!(waiting.json()["progress"].is_u64(), "{}", waiting.body);
-    let second = complete(&server, &next_prompt(&first), json!({ "user": "a" }));
-    for turn in [&first, &second] {
-        assert!(reason(&server, turn).contains("short conversation"));
-    }
-    assert_eq!(
-        ["proofs-2", "proofs-3"].map(|it| file_count(&home, it)),
-        [1, 0]
+    let turn = complete(
+        &server,
+        &first_prompt(),
+        json!({ "continued_proofs": false }),
     );
+    let waiting = server.get(&format!("/v1/proofs/{}?{CONTINUED}", id(&turn)), &[]);
+    assert!(waiting.json()["progress"].is_u64(), "{}", waiting.body);
+    assert!(reason(&server, &turn).contains("`continued_proofs: true`"));
 
     let home = decoder_home();
     let server = Server::start(&home, &PATIENT);

@@ -139,7 +139,7 @@ impl StoredServer {
         let compressions = Arc::<AtomicUsize>::default();
         let prover = prover(compressions.clone());
         let state = home.path("state");
-        let start = Endpoint::start_with_options(config, vec![model], options, &state, prover);
+        let start = Endpoint::start(config, vec![model], options, &state, prover);
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let endpoint = runtime.block_on(start).unwrap();
         Self {

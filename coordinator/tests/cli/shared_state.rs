@@ -128,7 +128,7 @@ fn an_agents_chain_crosses_servers_and_outlives_each_of_them_with_its_disk() {
         assert_eq!(client.verify(server, &turn)["inherited_tokens"], inherited);
         turns.push(turn);
     };
-    // Only a waiting client starts this proof, and it waits at the server that does not prove.
+    // This client waits at the server that does not prove.
     verify(&b, answer(&a, &turns), &mut turns);
     verify(&a, answer(&b, &turns), &mut turns);
 

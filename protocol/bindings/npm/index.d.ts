@@ -307,7 +307,7 @@ export interface ResponseOptions {
   /** The response's proofs, instead of downloading them. */
   proofs?: Bytes[];
   /**
-   * A request with `continued_proofs: true` gets a proof that may continue earlier ones. Those are downloaded and verified too, unless
+   * The proof of a chat's turn, or of a request with `continued_proofs: true`, may continue earlier ones. Those are downloaded and verified too, unless
    * you have their checkpoints. A store, or in Node a folder, also gets the new ones.
    */
   checkpoints?: Checkpoint[] | CheckpointStore | string;

@@ -203,11 +203,9 @@ async function verifyExchange(request, response, modelId, options, { retained, m
   };
   const library = await textLibrary(module);
   const deadline = new Deadline(timeout);
-  // A module that the caller compiled may be of a release that refuses the list.
-  const isContinued = readJson(bodies[0]).fields?.continued_proofs === true;
   for (;;) {
     const { listing, contents } = concatenate(found, givenProofs);
-    if (isContinued || held.size > 0) call.checkpoints = [...held].map(([id, data]) => ({ id, data }));
+    call.checkpoints = [...held].map(([id, data]) => ({ id, data }));
     let result;
     try {
       result = library.invoke("obelysk_verify_response", jsonBytes({ ...call, files: listing }), ...bodies, contents);

@@ -189,36 +189,6 @@ impl fmt::Display for Gap {
     }
 }
 
-/// Builds a report, without proofs, on a sample of the log's first `size` answers (all answers if
-/// `size` is `None`).
-///
-/// # Errors
-/// [`LogError`] if the log cannot be read, is inconsistent, or has fewer than `size` answers.
-#[cfg(test)]
-pub(crate) fn sample_log(
-    folder: &Path,
-    size: Option<u64>,
-    randomness: &[u8],
-    count: u64,
-) -> Result<Report, LogError> {
-    sample_log_with_key(folder, None, size, randomness, count)
-}
-
-/// As [`sample_log`], with the key if the log is encrypted. The report is not encrypted.
-///
-/// # Errors
-/// As [`sample_log`], or the log is encrypted with another key.
-#[cfg(test)]
-pub(crate) fn sample_log_with_key(
-    folder: &Path,
-    key: Option<&DataKey>,
-    size: Option<u64>,
-    randomness: &[u8],
-    count: u64,
-) -> Result<Report, LogError> {
-    sample_log_with_receipts(folder, key, size, randomness, count, None)
-}
-
 /// Selects entries below `size`: among those with receipts if there are any, so that entries which
 /// the operator added cannot dilute the sample.
 fn select(
@@ -244,7 +214,7 @@ fn select(
 ///
 /// # Errors
 /// [`LogError`] if the log cannot be read, is inconsistent, has too few answers, or has another key.
-pub fn sample_log_with_receipts(
+pub fn sample_log(
     folder: &Path,
     key: Option<&DataKey>,
     size: Option<u64>,

@@ -101,7 +101,7 @@ async fn build_report(answers: &[LoggedAnswer], sample: u64) -> Report {
         };
         log.append_with(answer, derivation).await.unwrap();
     }
-    let mut report = sample_log(folder.path(), None, b"a coin", sample).unwrap();
+    let mut report = sample_log(folder.path(), None, None, b"a coin", sample, None).unwrap();
     report
         .entries
         .iter_mut()

@@ -29,7 +29,7 @@ pub(super) fn golden_registration() -> Registered {
 #[tokio::test]
 async fn a_report_is_valid_only_for_its_log_and_sample() {
     let folder = log_with_answers(40).await;
-    let report = sample_log(folder.path(), None, b"a coin", 7).unwrap();
+    let report = sample_log(folder.path(), None, None, b"a coin", 7, None).unwrap();
     let model = golden_registration();
     let verify = |report: &Report| check(report, &folder_reader(folder.path()), &[&model]);
     let findings = verify(&report).unwrap();
@@ -44,13 +44,13 @@ async fn a_report_is_valid_only_for_its_log_and_sample() {
     );
     // An explicit size selects the same sample, as it would after the log has grown.
     assert_eq!(
-        sample_log(folder.path(), Some(40), b"a coin", 7)
+        sample_log(folder.path(), None, Some(40), b"a coin", 7, None)
             .unwrap()
             .entries,
         report.entries
     );
     assert!(matches!(
-        sample_log(folder.path(), Some(41), b"a coin", 7),
+        sample_log(folder.path(), None, Some(41), b"a coin", 7, None),
         Err(LogError::Short { .. })
     ));
 
@@ -132,7 +132,7 @@ async fn a_report_is_valid_only_for_its_log_and_sample() {
 #[tokio::test]
 async fn the_operator_cannot_choose_the_sample() {
     let folder = log_with_answers(40).await;
-    let report = sample_log(folder.path(), None, b"a coin", 7).unwrap();
+    let report = sample_log(folder.path(), None, None, b"a coin", 7, None).unwrap();
     let challenge = Challenge {
         size: 40,
         root: report.root.clone(),
@@ -146,7 +146,7 @@ async fn the_operator_cannot_choose_the_sample() {
         (Some(39), b"a coin", 7),
         (None, b"my coin", 7),
     ] {
-        let other = sample_log(folder.path(), size, randomness, sample).unwrap();
+        let other = sample_log(folder.path(), None, size, randomness, sample, None).unwrap();
         assert!(
             check(
                 &other,
@@ -183,7 +183,7 @@ async fn embeddings_are_checked_only_if_the_log_has_their_vector() {
     }
     let bodies = std::fs::read_to_string(folder.path().join("bodies/000000.jsonl")).unwrap();
     assert_eq!(bodies.matches("\"sums\"").count(), 1, "{bodies}");
-    let mut report = sample_log(folder.path(), None, b"a coin", 2).unwrap();
+    let mut report = sample_log(folder.path(), None, None, b"a coin", 2, None).unwrap();
     let verify = |report: &Report| check(report, &folder_reader(folder.path()), &[&model]).unwrap();
     let findings = verify(&report);
     assert_eq!(

@@ -4,7 +4,7 @@ use super::*;
 use crate::audit::{Finding, Gap, check, folder_reader, sample_log};
 use crate::id::ProofId;
 use crate::log::{Answer, Log, bodies, excerpt};
-use crate::proofs::{Batching, Proofs};
+use crate::proofs::{Batching, Proofs, QueueSettings};
 use std::time::Duration;
 
 const SECRET: &str = "a word that nobody should read";
@@ -59,14 +59,13 @@ fn proof_state(folder: &Path, number: u8) -> String {
         wait: Duration::ZERO,
         rows: 8,
     };
-    let proofs = Proofs::restore(
-        folder,
-        &folder.join(LOG_FOLDER),
-        &lines,
-        &[[1; 32]],
+    let settings = QueueSettings {
+        models: vec![[1; 32]],
+        refusals: [].into(),
         batching,
-    )
-    .unwrap();
+        data_key: None,
+    };
+    let proofs = Proofs::restore(folder, &lines, settings).unwrap();
     proofs.state(ProofId([number; 16]), "").unwrap()["state"]
         .as_str()
         .unwrap()
@@ -112,7 +111,7 @@ async fn erasing_removes_every_copy_and_keeps_the_chain_valid() {
     let model =
         obelysk_protocol::verifier::registered::Registered::read(&std::fs::read(golden).unwrap())
             .unwrap();
-    let report = sample_log(&log, None, b"a coin", 6).unwrap();
+    let report = sample_log(&log, None, None, b"a coin", 6, None).unwrap();
     let findings: Vec<Finding> = check(&report, &folder_reader(dir), &[&model])
         .unwrap()
         .into_iter()
@@ -185,15 +184,21 @@ async fn an_excerpt_verifies_standalone_and_only_unmodified() {
     erase(folder.path(), &[3].into()).unwrap();
     let mut archive = Vec::new();
     assert!(matches!(
-        excerpt::export_range(&log, 2..=6, &mut archive),
+        excerpt::export_range(&log, None, 2..=6, &mut archive),
         Err(LogError::Short { size: 7, found: 6 })
     ));
     assert!(
-        excerpt::export_range(&log, std::ops::RangeInclusive::new(4, 3), &mut archive).is_err()
+        excerpt::export_range(
+            &log,
+            None,
+            std::ops::RangeInclusive::new(4, 3),
+            &mut archive
+        )
+        .is_err()
     );
     for range in [(2, 4), (0, 5), (5, 5)] {
         let mut archive = Vec::new();
-        let exported = excerpt::export_range(&log, range.0..=range.1, &mut archive).unwrap();
+        let exported = excerpt::export_range(&log, None, range.0..=range.1, &mut archive).unwrap();
         let unpacked = tempfile::tempdir().unwrap();
         tar::Archive::new(&archive[..])
             .unpack(unpacked.path())

@@ -46,24 +46,11 @@ pub struct Excerpt {
 /// A verified excerpt's metadata, and its lines with their hashes.
 pub type VerifiedExcerpt = (Excerpt, Vec<(Line, Digest)>);
 
-/// Verifies a range of answers in a log and writes them as a tar archive.
-///
-/// # Errors
-/// The log is invalid or too short, or the archive cannot be written.
-#[cfg(test)]
-pub(crate) fn export_range(
-    folder: &Path,
-    answers: RangeInclusive<u64>,
-    out: impl Write,
-) -> Result<Excerpt, LogError> {
-    export_range_with_key(folder, None, answers, out)
-}
-
 /// Writes an archive of these answers. `key` is needed if the log is encrypted. The archive is not encrypted.
 ///
 /// # Errors
 /// The log is invalid, too short or encrypted with another key, or the archive cannot be written.
-pub fn export_range_with_key(
+pub fn export_range(
     folder: &Path,
     key: Option<&DataKey>,
     answers: RangeInclusive<u64>,

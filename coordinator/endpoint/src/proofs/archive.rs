@@ -27,10 +27,7 @@ const fn index_key(id: ProofId) -> u64 {
 
 /// Returns whether an answer's line in the log says all that its record does.
 fn can_be_archived(record: &Record) -> bool {
-    record.released == State::NotRequested
-        && record.preferred.is_none()
-        && record.continued.is_none()
-        && record.compressed.is_none()
+    record.own == State::NotRequested && !record.has_other_proof() && record.compressed.is_none()
 }
 
 impl Inner {

@@ -28,13 +28,12 @@ pub struct ProofShape {
 
 impl ProofShape {
     fn of(answer: &QueuedAnswer) -> Self {
-        let completions = answer.turns().map(|turn| turn.sequence.completion as usize);
         let is_continued = answer.variant == Variant::Continued;
         Self {
             model: answer.model,
             sequences: 1,
             tokens: answer.ids.len(),
-            generated_tokens: completions.sum(),
+            generated_tokens: answer.sequence.completion as usize,
             inherited_tokens: is_continued.then_some(answer.inherited_tokens),
         }
     }

@@ -2,8 +2,8 @@
 //! batch has a single scope and model, because a proof reveals all of its token ids. In an anonymous
 //! scope it has a single request.
 
-use super::conversation::Turn;
 use super::record::Variant;
+use super::turns::EarlierTurn;
 use crate::id::ProofId;
 use crate::log::{AnswerDecoding, Line, WholeBody, given_completion};
 use crate::scope::{Requester, Scope};
@@ -17,14 +17,13 @@ use std::time::{Duration, Instant};
 /// The limits that decide when a batch is proved.
 #[derive(Clone, Copy, Debug)]
 pub struct Batching {
-    /// The time that an answer waits for others to join its batch. A conversation's waits are
-    /// multiples of it.
+    /// The time that an answer waits for others to join its batch.
     pub wait: Duration,
     /// Maximum number of token rows per proof. A single longer answer gets a proof of its own.
     pub rows: usize,
 }
 
-/// An answer that is queued for proving, with the earlier turns that its proof also covers.
+/// An answer that is queued for proving.
 #[derive(Clone, Debug)]
 pub struct QueuedAnswer {
     pub id: ProofId,
@@ -38,7 +37,10 @@ pub struct QueuedAnswer {
     pub decoding: AnswerDecoding,
     /// The variant as which its proof is stored.
     pub variant: Variant,
-    pub turn: Turn,
+    /// Whether a later turn that extends it would give both continued proofs.
+    pub can_be_turn: bool,
+    /// The turn that it extends, if that is a recent one.
+    pub earlier_turn: Option<EarlierTurn>,
     /// Whether it is proved without the batching delay, normally because a client waits.
     pub is_awaited: bool,
     pub queued_at: Instant,
@@ -77,8 +79,9 @@ impl QueuedAnswer {
             ids,
             sequence,
             decoding: AnswerDecoding::default(),
-            variant: Variant::Released,
-            turn: Turn::default(),
+            variant: Variant::Own,
+            can_be_turn: false,
+            earlier_turn: None,
             is_awaited: false,
             queued_at: Instant::now(),
             digest,
@@ -118,21 +121,14 @@ impl QueuedAnswer {
         }
     }
 
-    /// Returns a hash of the statement to prove and its owner, which identifies duplicate answers.
-    pub const fn digest(&self) -> Digest {
-        self.digest
-    }
-
-    /// Returns the key under which identical answers find its proof. A conversation has none. Nor has
-    /// a continued proof: a repeated answer inherits its whole prompt instead.
+    /// Returns the key under which identical answers find its proof. A continued proof has none: a
+    /// repeated answer inherits its whole prompt instead.
     pub fn cache_key(&self) -> Option<(Variant, Digest)> {
-        let is_shared = !self.is_conversation() && self.variant != Variant::Continued;
-        is_shared.then_some((self.variant, self.digest))
+        (self.variant != Variant::Continued).then_some((self.variant, self.digest))
     }
 
-    /// Returns the id of its API key.
-    pub fn key(&self) -> &str {
-        self.owner.key()
+    pub(super) fn prompt(&self) -> &[u32] {
+        &self.ids[..self.ids.len().min(self.sequence.prompt as usize)]
     }
 
     /// Whether the answer has a completion. An embedding has none.
@@ -148,16 +144,14 @@ impl QueuedAnswer {
 
     /// Whether it never waits. A retry is proved alone, so that it cannot make others fail.
     fn is_proved_at_once(&self) -> bool {
-        let is_step = self.variant == Variant::Continued && !self.turn.can_join;
+        let is_step = self.variant == Variant::Continued && self.keeps_checkpoints;
         let is_single = is_step || self.variant == Variant::Compressed || !self.has_completion();
         is_single || self.failed_attempts > 0
     }
 
-    /// Whether it may be one of several sequences in a proof. A turn that waits for the next one
-    /// must not be taken along.
+    /// Whether it may be one of several sequences in a proof.
     fn can_be_batched(&self) -> bool {
-        let is_chat = self.is_conversation() || (self.turn.can_join && self.turn.continues);
-        !self.is_proved_at_once() && !is_chat && self.variant != Variant::Continued
+        !self.is_proved_at_once() && self.variant != Variant::Continued
     }
 
     /// Whether this answer may share a proof with `other`. Answers with different decodings do not,
@@ -174,8 +168,6 @@ impl QueuedAnswer {
     fn wait_left(&self, batching: &Batching) -> Duration {
         if self.is_awaited || self.is_proved_at_once() {
             Duration::ZERO
-        } else if self.turn.can_join {
-            self.turn_wait_left(batching.wait)
         } else {
             batching.wait.saturating_sub(self.queued_at.elapsed())
         }
@@ -194,8 +186,7 @@ pub struct Batch {
     pub(super) variant: Variant,
     /// The number under which it counts as in flight.
     pub(super) attempt: u64,
-    /// The answers, each with the index of its sequence. Identical answers share one sequence. A
-    /// conversation is a batch's only member.
+    /// The answers, each with the index of its sequence. Identical answers share one sequence.
     pub(super) members: Vec<(QueuedAnswer, u32)>,
     /// The decoding that all the answers have.
     pub(super) decoding: AnswerDecoding,
@@ -214,13 +205,9 @@ impl Batch {
             .collect()
     }
 
-    pub(super) fn is_conversation(&self) -> bool {
-        self.members.iter().any(|(last, _)| last.is_conversation())
-    }
-
     /// Returns all the answers that the proof covers.
     pub(super) fn answers(&self) -> impl Iterator<Item = &QueuedAnswer> {
-        self.members.iter().flat_map(|(member, _)| member.turns())
+        self.members.iter().map(|(member, _)| member)
     }
 
     pub(super) fn into_members(self) -> impl Iterator<Item = QueuedAnswer> {
@@ -293,7 +280,7 @@ pub(crate) fn take_batch(
         select(queue, due, batching).indices
     } else {
         // A long first turn fills a batch by itself, but must still wait for the second.
-        let oldest = queue.iter().position(|answer| !answer.turn.can_join);
+        let oldest = queue.iter().position(|answer| !answer.can_be_turn);
         let selection = oldest.map(|index| select(queue, index, batching));
         let full = selection.filter(|selection| selection.is_full);
         full.ok_or(Some(wait))?.indices
@@ -306,11 +293,7 @@ pub(crate) fn take_batch(
         variant: first.variant,
         attempt: 0,
         members: Vec::new(),
-        decoding: if first.is_conversation() {
-            AnswerDecoding::default()
-        } else {
-            first.decoding.clone()
-        },
+        decoding: first.decoding.clone(),
         measured: Vec::new(),
     };
     // Removing from the back keeps the remaining indices valid. The sequence indices are filled in
@@ -332,7 +315,7 @@ pub(crate) fn take_batch(
         } else {
             batch.ids.extend(&answer.ids);
             if answer.has_completion() {
-                batch.sequences.push(answer.proved_sequence());
+                batch.sequences.push(answer.sequence);
             }
             distinct.push((i, distinct.len() as u32));
             distinct.len() as u32 - 1

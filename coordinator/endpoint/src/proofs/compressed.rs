@@ -4,7 +4,6 @@
 //! answer has none reads the reason, and asks for an ordinary one.
 
 use super::batch::{Batch, QueuedAnswer};
-use super::conversation::Turn;
 use super::outcome::{Outcome, OutcomeLog};
 use super::statement::{batch_options, check_verdict, is_generated, measure_batch};
 use super::{Inner, Proofs, ProveError, Prover, State, Variant};
@@ -85,7 +84,6 @@ impl Inner {
             return self.set_state(answer.id, Variant::Compressed, State::Failed(reason));
         }
         answer.variant = Variant::Compressed;
-        answer.turn = Turn::default();
         self.push(answer);
     }
 }

@@ -12,7 +12,6 @@ use obelysk_net::identity::unix_now;
 use obelysk_protocol::circuit::continued::Answer;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::Checkpoint;
-use std::collections::BTreeMap;
 
 /// A continued proof that its prover has verified.
 pub struct ContinuedProof {
@@ -50,11 +49,6 @@ impl Batch {
 }
 
 impl Proofs {
-    /// Sets the reason why this server cannot continue a model's proofs, for each such model.
-    pub(crate) fn set_refusals(&self, refusals: BTreeMap<Digest, String>) {
-        self.inner().refusals = refusals;
-    }
-
     pub(crate) fn refusal(&self, model: &Digest) -> Option<String> {
         self.inner().refusals.get(model).cloned()
     }
@@ -149,12 +143,12 @@ impl Proofs {
         Ok(())
     }
 
-    /// Gives up on a batch's proof, and queues the preferred proof of its answers instead.
+    /// Gives up on a batch's proof, and queues the own proofs of its answers instead.
     pub(super) fn fall_back(&self, batch: &Batch, reason: String) {
         self.finish_batch(batch, &Event::Failed { reason });
         let ids: Vec<_> = batch.answers().map(|answer| answer.id).collect();
         // The answers have just left their places in the queue, so the limit need not be checked.
-        if let Err(error) = self.demand(&ids, Variant::Preferred, usize::MAX) {
+        if let Err(error) = self.demand(&ids, Variant::Own, usize::MAX) {
             tracing::error!(%error, "cannot read an answer from the log");
         }
     }

@@ -2,6 +2,7 @@
 
 use super::outcome::Event;
 use super::parents::Candidate;
+use super::tests::restore;
 use super::worker::NextAction;
 use super::*;
 use crate::log::{Answer, Log};
@@ -35,9 +36,7 @@ impl Server {
             wait: Duration::ZERO,
             rows: 1024,
         };
-        let proofs =
-            Proofs::restore_with_key(folder.path(), &path, None, &[], &[MODEL], batching, false);
-        let proofs = proofs.unwrap();
+        let proofs = restore(folder.path(), &[MODEL], batching);
         proofs.inner().retention = Some(RETENTION);
         Self {
             folder,
@@ -79,7 +78,7 @@ impl Server {
         };
         let entry = self.log.append_all(vec![record]).await.unwrap()[0];
         self.proofs
-            .mark_logged_with(id(number), entry, ids, sequence, decoding, true, requester);
+            .mark_logged(id(number), entry, ids, sequence, decoding, true, requester);
     }
 
     fn next_batch(&self) -> Batch {
@@ -208,11 +207,7 @@ async fn a_stored_anonymous_chain_with_another_text_is_not_continued() {
     server.log_text(4, text(&[3, 3, 4, 4])).await;
     assert_eq!(server.prove_next(4, None), Ok(3));
 
-    let (folder, batching) = (server.folder.path(), server.proofs.batching);
-    let log = folder.join("log");
-    let lines = crate::log::chain(&log).unwrap();
-    let restored = Proofs::restore_with_key(folder, &log, None, &lines, &[MODEL], batching, false);
-    server.proofs = restored.unwrap();
+    server.proofs = restore(server.folder.path(), &[MODEL], server.proofs.batching);
     server.log_text(5, text(&[3, 3, 4, 4, 5, 5])).await;
     assert!(server.prove_next(5, None).unwrap_err().contains("`user`"));
     server.log_text(6, text(&[1, 1, 2, 2, 6, 6])).await;
@@ -262,7 +257,7 @@ async fn a_continued_proof_that_keeps_failing_gives_way_to_format_4() {
         assert!(earlier < progress);
     }
     let batch = server.next_batch();
-    assert_eq!(batch.variant, Variant::Released);
+    assert_eq!(batch.variant, Variant::Own);
     server.proofs.finish_batch(&batch, &proved(1));
     let state = server.state(1);
     assert_eq!(state["state"], "proved");

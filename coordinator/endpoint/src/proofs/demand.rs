@@ -8,19 +8,9 @@ use crate::log::{self, Entry, LogError};
 
 /// The reason why a deferred proof of an answer that cannot be read is not made.
 const UNREADABLE: &str = "its entry in the log is damaged: tell the operator";
-
-/// Returns the reason why a deferred proof is not made without its model.
-fn unserved_reason(wanted: Variant) -> String {
-    let other = match wanted {
-        Variant::Released => "with",
-        Variant::Preferred | Variant::Continued => "without",
-        Variant::Compressed => return "its model is no longer served".to_owned(),
-    };
-    format!(
-        "its model is no longer served: ask for its other proof, {other} \
-         `scope=conversation&grammar=2`"
-    )
-}
+/// The reason why a deferred proof is not made without its model.
+const UNSERVED: &str = "its model is no longer served: `verify_response` may still find another \
+    proof of this answer, with `continued=true`";
 
 impl Record {
     /// Ends the wait for a deferred proof. This is not stored, so that the next process tries again.
@@ -49,9 +39,13 @@ impl Proofs {
             }
             return Vec::new();
         }
-        if wanted == Variant::Released {
-            inner.note_released_request(key);
-            self.wake.notify_all();
+        for &id in ids {
+            if matches!(wanted, Variant::Own | Variant::Conversation)
+                && inner.record_of(id, key).is_some()
+                && let Some(record) = inner.records.get_mut(&id)
+            {
+                record.wants_own = true;
+            }
         }
         let is_deferred = |id: &ProofId| {
             let record = inner.record_of(*id, key);
@@ -71,19 +65,10 @@ impl Proofs {
         self.wake.notify_all();
     }
 
-    /// Ends the delay of all turns that wait for further ones.
-    pub(crate) fn hurry_conversations(&self) {
-        for answer in &mut self.inner().waiting {
-            answer.is_awaited |= answer.turn.can_join;
-        }
-        self.wake.notify_all();
-    }
-
-    /// Whether an answer's released proof was put off, because of its conversation or grammar. If
-    /// another server proves, it may have been.
+    /// Whether an answer's own proof was put off for another. If another server proves, it may have been.
     pub(crate) fn is_late(&self, id: ProofId) -> bool {
         let inner = self.inner();
-        inner.sharing.is_follower || inner.records.get(&id).is_some_and(|record| record.is_late)
+        inner.sharing.is_follower || inner.records.get(&id).is_some_and(Record::has_other_proof)
     }
 
     /// Whether an answer's proof was never requested, or has expired.
@@ -136,10 +121,8 @@ impl Proofs {
             let Some(record) = record.filter(|record| record.state(wanted).is_missing()) else {
                 continue;
             };
-            if record.resolve(wanted) == Variant::Preferred && record.is_unread {
-                entries.extend(record.entry.map(|entry| (id, entry)));
-            } else if !self.models.contains(&record.model) {
-                record.fail_deferred(wanted, unserved_reason(wanted));
+            if !self.models.contains(&record.model) {
+                record.fail_deferred(wanted, UNSERVED.to_owned());
             } else if room > 0 {
                 room -= 1;
                 entries.extend(record.entry.map(|entry| (id, entry)));
@@ -161,7 +144,7 @@ impl Proofs {
             if !erased.contains(&entry.number) {
                 lines.push((id, log::line_of(folder, entry)?));
             } else if let Some(record) = self.inner().records.get_mut(&id) {
-                // A continued proof that fails leaves the client with the preferred one.
+                // A continued proof that fails leaves the client with the answer's own.
                 while record.state(wanted).is_missing() {
                     record.set(record.resolve(wanted), State::Failed(ERASED.to_owned()));
                 }
@@ -173,25 +156,18 @@ impl Proofs {
         let mut inner = self.inner();
         for (id, line) in &lines {
             let has_room = inner.unproved() < max_unproved;
-            let record = inner.records.get_mut(id);
+            let record = inner.records.get(id);
             // Another demand may have been faster.
-            let record = record.filter(|record| record.state(wanted).is_missing());
+            let record = record.filter(|record| has_room && record.state(wanted).is_missing());
             let Some((record, body)) = record.zip(bodies.remove(&line.n)) else {
                 continue;
             };
             let answer = QueuedAnswer::logged(*id, record.model, line, body);
-            let can_continue = answer.keeps_checkpoints && !record.has_failed_to_continue();
-            let wanted = match wanted {
-                Variant::Continued if !can_continue => Variant::Preferred,
-                wanted => wanted,
-            };
-            record.is_unread &= wanted != Variant::Preferred;
-            // A released proof that turns out to be the preferred one needs no prover.
-            let is_settled = wanted == Variant::Preferred && !record.released.is_missing();
-            if !is_settled && !self.models.contains(&answer.model) {
-                record.fail_deferred(wanted, unserved_reason(wanted));
-            } else if is_settled || has_room {
-                inner.enqueue(answer, wanted);
+            if wanted == Variant::Continued && record.continued.is_none() {
+                inner.enqueue_default(answer);
+            } else {
+                let variant = record.resolve(wanted);
+                inner.enqueue(answer, variant);
             }
         }
         Ok(())

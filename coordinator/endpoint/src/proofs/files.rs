@@ -52,7 +52,7 @@ impl Proofs {
         })
     }
 
-    /// Reads a file that [`Self::file`] named, and decrypts it if the log is encrypted.
+    /// Reads a file that [`Self::file_of`] named, and decrypts it if the log is encrypted.
     pub(crate) fn read_file(&self, path: &Path) -> std::io::Result<Vec<u8>> {
         let bytes = match self.shared.get() {
             Some(shared) => shared.store.get_proof(path)?,

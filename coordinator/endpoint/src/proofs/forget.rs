@@ -70,7 +70,7 @@ pub(crate) fn plan_erasure(
         // An answer with an outcome of any variant is not queued again, so one is enough.
         let cancelled: Vec<(u64, u32)> = to_be_proved
             .iter()
-            .filter(|number| variant == Variant::Released && !states.contains_key(number))
+            .filter(|number| variant == Variant::Own && !states.contains_key(number))
             .map(|number| (*number, 0))
             .collect();
         other_answers.extend(expired.iter().map(|(number, _)| *number));

@@ -14,8 +14,8 @@ use std::collections::BTreeSet;
 const ID_CONTEXT: &str = "checkpoint id";
 const ROOTS_CONTEXT: &str = "state roots";
 /// The reason why an answer of a suitable model has a proof of format 4.
-const NOT_PLANNED: &str = "its request did not have `continued_proofs: true`, or it is a turn of a \
-    short conversation that went on before any client waited for its proof";
+const NOT_PLANNED: &str = "its request did not have `continued_proofs: true`, and it was not \
+    proved as a turn of a named user's chat";
 
 /// A continued proof's place in its chain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,16 +1,15 @@
 //! Tracks the proofs of every answer: queued, in progress, proved, failed or expired.
 //!
-//! An answer gets its proof id before its first token. That id names up to four proofs: a continued one for
-//! clients that keep checkpoints, the one that other verifiers prefer, the answer's own proof under grammar 1
-//! (`Variant::Released`, the "released proof"), and a compressed one. Proofs that are unfinished at shutdown
-//! are made after the restart, from the answers in the log and the recorded outcomes.
+//! An answer gets its proof id before its first token. That id names several proofs: the answer's own, a
+//! continued one, and a compressed one. The server makes one of them unasked, and the others on request.
+//! Proofs that are unfinished at shutdown are made after the restart, from the answers in the log and the
+//! recorded outcomes.
 
 mod archive;
 mod backlog;
 mod batch;
 mod compressed;
 mod continued;
-mod conversation;
 mod demand;
 mod files;
 mod forget;
@@ -23,6 +22,8 @@ mod sharing;
 mod statement;
 mod status;
 mod storage;
+mod stored;
+mod turns;
 mod worker;
 
 pub(crate) use archive::MAX_LISTED_PROOFS;
@@ -36,10 +37,12 @@ pub(crate) use outcome::{Outcome, OutcomeLog};
 pub(crate) use record::Variant;
 pub(crate) use sharing::{Generating, ProofRequest, ProverStatus, RecordCopy};
 pub(crate) use storage::URGENT_SWEEP_INTERVAL;
-pub use worker::{ProveError, Prover, work};
+pub(crate) use worker::work;
+pub use worker::{ProveError, Prover};
 
+use crate::erase::LOG_FOLDER;
 use crate::id::{ProofId, parse_hex};
-use crate::log::{AnswerDecoding, DataKey, Entry, Line, LogError, VERSION_DECODING};
+use crate::log::{AnswerDecoding, DataKey, Entry, Line, LogError};
 use crate::scope::{PUBLIC_KEY, Requester};
 use crate::shared::Replica;
 use batch::QueuedAnswer;
@@ -79,16 +82,11 @@ struct Inner {
     proof_cache: BTreeMap<(Variant, Digest), StoredProof>,
     /// The answers whose proofs are being made.
     proving: BTreeMap<(ProofId, Variant), Progress>,
-    /// The time at which each API key last asked for a released proof.
-    released_requests: BTreeMap<Arc<str>, Instant>,
-    /// Whether every key counts as asking for released proofs.
-    is_released_only: bool,
-    /// For each model that can prove conversations: the limit on the tokens after the first prompt.
-    /// `None` until a prover has started.
-    max_spans: Option<BTreeMap<Digest, usize>>,
+    /// Whether the operator wants each answer in a proof of its own.
+    is_sharing_off: bool,
     /// The most answers in one proof of each model, once a prover has started.
     max_sequences: BTreeMap<Digest, usize>,
-    last_turns: conversation::LastTurns,
+    last_turns: turns::LastTurns,
     parents: parents::Parents,
     /// For each model whose proofs this server cannot continue: the reason.
     refusals: BTreeMap<Digest, String>,
@@ -117,8 +115,19 @@ struct Inner {
     stopped: bool,
 }
 
+/// What a server's proof queue must know from its start.
+pub(crate) struct QueueSettings {
+    /// The ids of the served models.
+    pub models: Vec<Digest>,
+    /// For each of them whose proofs this server cannot continue: the reason.
+    pub refusals: BTreeMap<Digest, String>,
+    pub batching: Batching,
+    /// The key of an encrypted log.
+    pub data_key: Option<DataKey>,
+}
+
 /// The proof queue and proof states of one log.
-pub struct Proofs {
+pub(crate) struct Proofs {
     inner: Mutex<Inner>,
     /// Notified when an answer is queued, and on shutdown.
     wake: Condvar,
@@ -180,51 +189,32 @@ impl Inner {
     }
 
     fn unproved(&self) -> usize {
-        self.waiting.iter().flat_map(QueuedAnswer::turns).count() + self.proving.len()
-    }
-
-    /// Lets the turns go on that waited for this answer's generation.
-    fn end_generation(&mut self, id: ProofId) {
-        for answer in &mut self.waiting {
-            answer.turn.successors.retain(|&other| other != id);
-        }
+        self.waiting.len() + self.proving.len()
     }
 }
 
 impl Proofs {
-    /// Restores the proof states of a log's answers. Unproved answers are queued again if their
-    /// model is in `models`. The public methods show only released proofs, so only those are made.
+    /// Restores the proof states of the answers in a state folder's log. Unproved answers are queued
+    /// again if their model is served.
     ///
     /// # Errors
     /// A file cannot be read, or the token ids of an unproved answer are missing.
-    pub fn restore(
+    pub(crate) fn restore(
         folder: &Path,
-        log: &Path,
         lines: &[(Line, Digest)],
-        models: &[Digest],
-        batching: Batching,
-    ) -> Result<Arc<Self>, LogError> {
-        Self::restore_with_key(folder, log, None, lines, models, batching, true)
-    }
-
-    /// As [`Self::restore`], with the key if the log is encrypted. With `is_released_only`, every
-    /// answer gets its released proof unasked.
-    pub(crate) fn restore_with_key(
-        folder: &Path,
-        log: &Path,
-        data_key: Option<&DataKey>,
-        lines: &[(Line, Digest)],
-        models: &[Digest],
-        batching: Batching,
-        is_released_only: bool,
+        settings: QueueSettings,
     ) -> Result<Arc<Self>, LogError> {
         let mut inner = Inner {
-            is_released_only,
+            is_sharing_off: settings.batching.rows <= 1,
+            refusals: settings.refusals,
             ..Inner::default()
         };
-        let data_key = crate::log::require_key(log, data_key)?;
-        let (released_outcomes, mut released) = open_variant(folder, Variant::Released)?;
-        let (preferred_outcomes, mut preferred) = open_variant(folder, Variant::Preferred)?;
+        let log = &folder.join(LOG_FOLDER);
+        let models = &settings.models;
+        let data_key = crate::log::require_key(log, settings.data_key.as_ref())?;
+        let (own_outcomes, mut own) = open_variant(folder, Variant::Own)?;
+        let (conversation_outcomes, mut conversations) =
+            open_variant(folder, Variant::Conversation)?;
         let (continued_outcomes, mut continued) = open_variant(folder, Variant::Continued)?;
         let (compressed_outcomes, mut compressed) = open_variant(folder, Variant::Compressed)?;
         let mut pending = Vec::new();
@@ -234,26 +224,19 @@ impl Proofs {
                 continue;
             };
             let mut record = Record::new(inner.intern_key(&line.key), model, State::NotRequested);
-            record.preferred = preferred.remove(&line.n);
+            record.conversation = conversations.remove(&line.n);
             record.continued = continued.remove(&line.n);
             record.compressed = compressed.remove(&line.n);
-            match released.remove(&line.n) {
-                Some(state) => {
-                    record.released = state;
-                    if line.v == VERSION_DECODING && record.preferred.is_none() {
-                        record.preferred = Some(State::Deferred);
-                        record.is_unread = true;
-                    }
-                }
-                None if record.continued.is_some() => record.defer_to_continued(),
-                None if record.preferred.is_some() => record.defer_released(),
+            match own.remove(&line.n) {
+                Some(state) => record.own = state,
+                None if record.has_other_proof() => record.own = State::Deferred,
                 None if !line.prove => {}
                 None if models.contains(&model) => {
                     record.queued_unix_s = Some(line.t / 1000);
                     pending.push((id, model, line));
                 }
                 None => {
-                    record.released = State::Queued;
+                    record.own = State::Queued;
                     unserved += 1;
                 }
             }
@@ -286,18 +269,18 @@ impl Proofs {
             wake: Condvar::new(),
             changed: watch::channel(0).0,
             outcomes: [
-                released_outcomes,
-                preferred_outcomes,
+                own_outcomes,
+                conversation_outcomes,
                 continued_outcomes,
                 compressed_outcomes,
             ]
             .map(Mutex::new),
             files_lock: Mutex::new(()),
-            models: models.to_vec(),
+            models: settings.models,
             folder: folder.to_owned(),
             log_folder: log.to_owned(),
             data_key: data_key.cloned(),
-            batching,
+            batching: settings.batching,
             shared: OnceLock::new(),
         }))
     }
@@ -324,15 +307,6 @@ impl Proofs {
     /// Registers the proof id of an answer whose generation is starting.
     pub fn announce(&self, id: ProofId, key: &str, model: Digest) {
         let mut inner = self.inner();
-        // Generating the next turn can take longer than the pause that its conversation waits for.
-        for answer in &mut inner.waiting {
-            if answer.turn.can_join
-                && (answer.key(), answer.model) == (key, model)
-                && !answer.pause_left(self.batching.wait).is_zero()
-            {
-                answer.turn.successors.push(id);
-            }
-        }
         let record = Record::new(inner.intern_key(key), model, State::Answering);
         inner.records.insert(id, record);
     }
@@ -347,37 +321,12 @@ impl Proofs {
         {
             inner.records.remove(&id);
         }
-        inner.end_generation(id);
         drop(inner);
         self.notify();
     }
 
-    /// Records that an answer was logged, and queues it if it is to be proved. `user` determines
-    /// the answers that it may be batched with.
-    #[cfg(test)]
+    /// Records that an answer was logged, and queues it if it is to be proved.
     pub(crate) fn mark_logged(
-        &self,
-        id: ProofId,
-        entry: Entry,
-        ids: Vec<u32>,
-        sequence: Sequence,
-        prove: bool,
-        user: &str,
-    ) {
-        let key = self.inner().records.get(&id).map(|it| it.key.clone());
-        self.mark_logged_with(
-            id,
-            entry,
-            ids,
-            sequence,
-            AnswerDecoding::default(),
-            prove,
-            Requester::of_user(key.as_deref().unwrap_or_default(), user),
-        );
-    }
-
-    /// As [`Self::mark_logged`], with the way in which the answer was decoded, and its whole scope.
-    pub(crate) fn mark_logged_with(
         &self,
         id: ProofId,
         entry: Entry,
@@ -388,9 +337,8 @@ impl Proofs {
         requester: Requester,
     ) {
         let mut inner = self.inner();
-        inner.end_generation(id);
         if let Some(record) = inner.set_entry(id, entry) {
-            record.released = State::NotRequested;
+            record.own = State::NotRequested;
             if prove {
                 let answer = QueuedAnswer::new(id, requester, record.model, ids, sequence);
                 inner.enqueue_default(answer.with_decoding(decoding));
@@ -414,11 +362,11 @@ impl Proofs {
         self.notify();
     }
 
-    /// Returns a released proof's state as JSON, or `None` if it is unknown or belongs to another
-    /// key.
+    /// Returns the state of an answer's own proof as JSON, or `None` if it is unknown or belongs to
+    /// another key.
     #[must_use]
     pub fn state(&self, id: ProofId, key: &str) -> Option<Value> {
-        self.state_of(id, key, Variant::Released)
+        self.state_of(id, key, Variant::Own)
     }
 
     /// As [`Self::state`], for any variant.
@@ -439,15 +387,6 @@ impl Proofs {
             Self::describe_compressed(&mut json, inner.key_lists.contains_key(&record.model));
         }
         Some(json)
-    }
-
-    /// Like [`Self::state`], but first waits until the state changes or the timeout expires. A
-    /// final state is returned immediately.
-    pub async fn changed(&self, id: ProofId, key: &str, timeout: Duration) -> Option<Value> {
-        let before = self.inner().record_of(id, key)?.released.clone();
-        let is_unchanged = |record: &Record| before.is_pending() && record.released == before;
-        self.wait_while(id, key, timeout, is_unchanged).await;
-        self.state(id, key)
     }
 
     /// Like [`Self::state_of`], but first waits until the state is final or the timeout expires.
@@ -479,13 +418,6 @@ impl Proofs {
         let _ = tokio::time::timeout(timeout, wait).await;
     }
 
-    /// Returns the states of up to `limit` of a key's released proofs, newest first.
-    #[must_use]
-    pub fn latest(&self, key: &str, limit: usize) -> Vec<Value> {
-        let ids = self.latest_ids(key, limit).into_iter();
-        ids.filter_map(|id| self.state(id, key)).collect()
-    }
-
     /// Returns the proof ids of up to `limit` of a key's answers, newest first.
     pub(crate) fn latest_ids(&self, key: &str, limit: usize) -> Vec<ProofId> {
         let inner = self.inner();
@@ -493,13 +425,7 @@ impl Proofs {
         ids.rev().take(limit).copied().collect()
     }
 
-    /// Returns the path and BLAKE3 hash of a key's released proof, or `None` if there is no file.
-    #[must_use]
-    pub fn file(&self, id: ProofId, key: &str) -> Option<(PathBuf, String)> {
-        self.file_of(id, key, Variant::Released)
-    }
-
-    /// As [`Self::file`], for any variant.
+    /// Returns the path and BLAKE3 hash of a key's proof, or `None` if there is no file.
     pub(crate) fn file_of(
         &self,
         id: ProofId,
@@ -547,6 +473,6 @@ fn open_variant(
 #[cfg(test)]
 mod continued_tests;
 #[cfg(test)]
-mod conversation_tests;
-#[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod turn_tests;

@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 /// Returns the format version of a variant's lines.
 const fn version(variant: Variant) -> u8 {
     match variant {
-        Variant::Released => 1,
-        Variant::Preferred => 2,
+        Variant::Own => 1,
+        Variant::Conversation => 2,
         Variant::Continued => 3,
         Variant::Compressed => 4,
     }

@@ -48,11 +48,13 @@ impl Candidate {
         rest.is_some_and(|rest| *rest.first().unwrap_or(&last_token) == self.last_token)
     }
 
+    fn begins_answer(&self, answer: &QueuedAnswer) -> bool {
+        (answer.ids.split_last()).is_some_and(|(last, rows)| self.begins(rows, *last))
+    }
+
     /// Whether the answer's client may see this proof, although it is no public prompt.
     fn is_visible_to(&self, answer: &QueuedAnswer) -> bool {
-        let has_its_text =
-            || (answer.ids.split_last()).is_some_and(|(last, rows)| self.begins(rows, *last));
-        self.scope == answer.owner && (!self.scope.is_anonymous() || has_its_text())
+        self.scope == answer.owner && (!self.scope.is_anonymous() || self.begins_answer(answer))
     }
 }
 
@@ -80,6 +82,15 @@ impl Parents {
             model == checkpoint.model_id() && ids == checkpoint.ids()
         };
         candidate.scope.is_public() && self.public.values().any(is_its_prompt)
+    }
+
+    /// Whether an answer begins with the whole text of a proof in its scope.
+    pub(super) fn has_earlier_turn(&self, answer: &QueuedAnswer) -> bool {
+        self.candidates.iter().any(|candidate| {
+            candidate.scope == answer.owner
+                && *candidate.checkpoint.model_id() == answer.model
+                && candidate.begins_answer(answer)
+        })
     }
 
     pub(crate) fn clear(&mut self) {

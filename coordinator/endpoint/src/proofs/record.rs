@@ -1,5 +1,4 @@
-//! Defines the states of an answer's proofs (`docs/specification/conversations.md`), and the JSON
-//! object that the API shows for one.
+//! Defines the states of an answer's proofs and the JSON object that the API shows for one.
 
 use super::HASH_CONTEXT;
 use super::lineage::Lineage;
@@ -14,15 +13,17 @@ use std::time::Instant;
 /// The reason why an erased answer has no proof.
 pub(crate) const ERASED: &str = "its text was erased";
 
-/// One of an answer's proofs. Each variant has its own files, so that a program that reads
-/// those of a release finds only proofs that this release accepts.
+/// One of an answer's proofs. Each variant has its own files, and the journal of a shared state has
+/// its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Variant {
-    /// The answer's own proof, with any constraint under grammar 1.
-    Released,
-    /// The proof of its conversation, or its own under the logged grammar.
-    Preferred,
+    /// The answer's own proof, which needs no other. Several answers may share it.
+    #[serde(rename = "released")]
+    Own,
+    /// A [stored](super::stored) proof of its conversation.
+    #[serde(rename = "preferred")]
+    Conversation,
     /// Its continued proof, which may inherit from an earlier one.
     Continued,
     /// Its own proof as a padded statement, compressed.
@@ -31,8 +32,8 @@ pub enum Variant {
 
 impl Variant {
     pub const ALL: [Self; 4] = [
-        Self::Released,
-        Self::Preferred,
+        Self::Own,
+        Self::Conversation,
         Self::Continued,
         Self::Compressed,
     ];
@@ -40,8 +41,8 @@ impl Variant {
     /// Returns the folder of the proofs. Their outcomes are in this name with `.jsonl`.
     pub const fn folder(self) -> &'static str {
         match self {
-            Self::Released => "proofs",
-            Self::Preferred => "proofs-2",
+            Self::Own => "proofs",
+            Self::Conversation => "proofs-2",
             Self::Continued => "proofs-3",
             Self::Compressed => "proofs-4",
         }
@@ -50,8 +51,8 @@ impl Variant {
     /// Returns the query that selects this variant on the proof routes.
     const fn query(self) -> &'static str {
         match self {
-            Self::Released => "",
-            Self::Preferred => "?scope=conversation&grammar=2",
+            Self::Own => "",
+            Self::Conversation => "?scope=conversation&grammar=2",
             Self::Continued => "?scope=conversation&grammar=2&continued=true",
             Self::Compressed => "?form=compressed",
         }
@@ -146,7 +147,7 @@ impl StoredProof {
 pub struct Progress {
     pub started_at: Instant,
     pub percent: u8,
-    /// Hash of the statement being proved, unless it is a conversation. An identical answer waits
+    /// Hash of the statement being proved, unless its proof is continued. An identical answer waits
     /// for this proof instead of getting its own.
     pub statement_hash: Option<Digest>,
 }
@@ -167,36 +168,33 @@ pub struct Record {
     pub model: Digest,
     /// The answer's place in the log; `None` until it is logged.
     pub entry: Option<Entry>,
-    pub released: State,
-    /// `None` if the released proof is also the preferred one.
-    pub preferred: Option<State>,
+    pub own: State,
+    /// `None` unless the state folder came with such a proof.
+    pub conversation: Option<State>,
     /// `None` if no continued proof was planned.
     pub continued: Option<State>,
     /// `None` unless a compressed proof was demanded.
     pub compressed: Option<State>,
     /// Whether a client has waited for one of its proofs.
     pub is_awaited: bool,
-    /// Whether its released proof comes later than the batching delay would make a client expect.
-    pub is_late: bool,
-    /// Whether only its body in the log shows if its two proofs differ.
-    pub is_unread: bool,
+    /// Whether a client has asked for its own proof, which a continued one must then not replace.
+    pub wants_own: bool,
     /// The time since which one of its proofs has been queued or in progress.
     pub queued_unix_s: Option<u64>,
 }
 
 impl Record {
-    pub const fn new(key: Arc<str>, model: Digest, released: State) -> Self {
+    pub const fn new(key: Arc<str>, model: Digest, own: State) -> Self {
         Self {
             key,
             model,
             entry: None,
-            released,
-            preferred: None,
+            own,
+            conversation: None,
             continued: None,
             compressed: None,
             is_awaited: false,
-            is_late: false,
-            is_unread: false,
+            wants_own: false,
             queued_unix_s: None,
         }
     }
@@ -209,15 +207,12 @@ impl Record {
 
     /// Returns the variant that a client gets if it asks for `wanted`.
     pub const fn resolve(&self, wanted: Variant) -> Variant {
-        match (wanted, &self.preferred) {
-            (Variant::Compressed, _) => Variant::Compressed,
-            (Variant::Continued, _)
-                if self.continued.is_some() && !self.has_failed_to_continue() =>
-            {
+        match wanted {
+            Variant::Continued if self.continued.is_some() && !self.has_failed_to_continue() => {
                 Variant::Continued
             }
-            (Variant::Released, _) | (_, None) => Variant::Released,
-            (_, Some(_)) => Variant::Preferred,
+            Variant::Continued | Variant::Conversation => self.conversation_or_own(),
+            Variant::Own | Variant::Compressed => wanted,
         }
     }
 
@@ -231,7 +226,7 @@ impl Record {
         let state = match self.stored(self.resolve(wanted)) {
             Some(state) => state,
             None if wanted == Variant::Compressed && self.entry.is_some() => &State::NotRequested,
-            None => &self.released,
+            None => &self.own,
         };
         let mut all = Variant::ALL.into_iter().filter_map(|it| self.stored(it));
         let expired = all.find(|other| *state == State::Deferred && **other == State::Expired);
@@ -241,8 +236,8 @@ impl Record {
     /// Returns the state of the proof that is stored as this variant.
     pub fn stored(&self, variant: Variant) -> Option<&State> {
         match variant {
-            Variant::Released => Some(&self.released),
-            Variant::Preferred => self.preferred.as_ref(),
+            Variant::Own => Some(&self.own),
+            Variant::Conversation => self.conversation.as_ref(),
             Variant::Continued => self.continued.as_ref(),
             Variant::Compressed => self.compressed.as_ref(),
         }
@@ -250,25 +245,16 @@ impl Record {
 
     pub fn set(&mut self, variant: Variant, state: State) {
         match variant {
-            Variant::Released => self.released = state,
-            Variant::Preferred => self.preferred = Some(state),
+            Variant::Own => self.own = state,
+            Variant::Conversation => self.conversation = Some(state),
             Variant::Continued => self.continued = Some(state),
             Variant::Compressed => self.compressed = Some(state),
         }
     }
 
-    pub(crate) fn defer_released(&mut self) {
-        self.released = State::Deferred;
-        self.is_late = true;
-    }
-
-    /// Puts off the other proofs of an answer that gets a continued one.
-    pub(crate) fn defer_to_continued(&mut self) {
-        if self.released.is_missing() {
-            self.defer_released();
-            self.is_unread |= self.preferred.is_none();
-            self.preferred.get_or_insert(State::Deferred);
-        }
+    /// Whether another proof was made or planned in place of its own, which is then made on request.
+    pub(crate) const fn has_other_proof(&self) -> bool {
+        self.continued.is_some() || self.conversation.is_some()
     }
 
     /// Returns its continued proof's place in the chain, if that proof is stored.

@@ -1,6 +1,6 @@
 //! Keeps the proof records of servers that [share their state](crate::shared) in step.
 //!
-//! One of them, the *prover*, has the queue, and decides about batches, conversations and parents as a
+//! One of them, the *prover*, has the queue, and decides about batches and parents as a
 //! single server does. The *followers* pass their clients' requests on to it, and copy its records.
 
 use super::batch::QueuedAnswer;
@@ -69,13 +69,11 @@ pub(crate) struct Generating {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct RecordCopy {
     pub(crate) id: ProofId,
-    released: State,
-    preferred: Option<State>,
+    #[serde(rename = "released")]
+    own: State,
     continued: Option<State>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     compressed: Option<State>,
-    is_late: bool,
-    is_unread: bool,
 }
 
 #[derive(Default)]
@@ -222,12 +220,11 @@ impl Proofs {
         let read = || WholeBody::of_stored(self.data_key.as_ref(), line, stored);
         let body = is_queued_here.then(read).flatten();
         let mut inner = self.inner();
-        inner.end_generation(id);
         inner.sharing.announced.remove(&id);
         let new_record = Record::new(inner.intern_key(&line.key), model, State::Answering);
         inner.records.entry(id).or_insert(new_record);
         if let Some(record) = inner.set_entry(id, entry) {
-            record.released = match line.prove && body.is_none() {
+            record.own = match line.prove && body.is_none() {
                 true => State::Queued,
                 false => State::NotRequested,
             };
@@ -337,13 +334,10 @@ impl Proofs {
         if inner.sharing.is_follower
             && let Some(record) = inner.records.get_mut(&copy.id)
         {
-            record.released = copy.released;
-            record.preferred = copy.preferred;
+            record.own = copy.own;
             record.continued = copy.continued;
             // The prover may have sent this copy before it served a demand.
             record.compressed = copy.compressed.or(record.compressed.take());
-            record.is_late = copy.is_late;
-            record.is_unread = copy.is_unread;
             drop(inner);
             self.notify();
         }
@@ -408,7 +402,7 @@ impl Proofs {
             let promised = body.filter(|_| line.prove && !record.has_outcome());
             let promised = promised.map(|body| QueuedAnswer::logged(id, record.model, line, body));
             if promised.is_some() {
-                (record.released, record.preferred) = (State::NotRequested, None);
+                record.own = State::NotRequested;
                 record.continued = None;
                 record.queued_unix_s = Some(line.t / 1000);
             }
@@ -492,9 +486,6 @@ impl Proofs {
             }
             self.inner().sharing.watched.insert((id, variant));
         }
-        if self.unproved() > max_unproved / 2 {
-            self.hurry_conversations();
-        }
         let mut ended = Vec::new();
         let Inner {
             sharing, records, ..
@@ -514,12 +505,9 @@ impl Proofs {
             let record = inner.records.get(id)?;
             Some(Event::Record(Box::new(RecordCopy {
                 id: *id,
-                released: without_progress(&record.released),
-                preferred: record.preferred.as_ref().map(without_progress),
+                own: without_progress(&record.own),
                 continued: record.continued.as_ref().map(without_progress),
                 compressed: record.compressed.as_ref().map(without_progress),
-                is_late: record.is_late,
-                is_unread: record.is_unread,
             })))
         };
         ids.iter().filter_map(copy).collect()

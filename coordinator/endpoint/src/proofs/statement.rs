@@ -8,9 +8,7 @@ use crate::upstream::MAX_USUAL_TOLERANCE;
 use obelysk_protocol::circuit::lists::{
     self, MAX_LONG_MASK_VALUES, MAX_MASK_VALUES, MAX_OUTPUT_VALUES,
 };
-use obelysk_protocol::verifier::bytes::Reader;
-use obelysk_protocol::verifier::proof::Header;
-use obelysk_protocol::verifier::{CompletionScore, Rejection, Verdict, VerifyOptions, verify};
+use obelysk_protocol::verifier::{CompletionScore, Rejection, Verdict, VerifyOptions};
 
 /// Whether the model generates the batch's answers under the batch's decoding, which is not the one
 /// with which they were generated.
@@ -70,24 +68,6 @@ pub(crate) fn measure_batch(model: &Model, batch: &mut Batch) -> Result<(), Prov
         ));
     }
     Ok(())
-}
-
-/// Whether a proof claims to be of this batch. This is quick, and verifies nothing.
-pub(crate) fn has_statement(batch: &Batch, proof: &[u8]) -> bool {
-    Header::read(&mut Reader::new(proof)).is_ok_and(|header| {
-        (&header.ids, &header.sequences) == (&batch.ids, &batch.sequences)
-            && header.output == lists::encode(&batch.lists())
-    })
-}
-
-/// Verifies a stored proof, and checks that it covers exactly this batch.
-pub(crate) fn verify_batch_proof(
-    model: &Model,
-    batch: &Batch,
-    proof: Vec<u8>,
-) -> Result<Vec<u8>, ProveError> {
-    let verdict = verify(&model.about.registered, &proof, &batch_options(batch));
-    check_verdict(batch, verdict).map(|()| proof)
 }
 
 /// Returns the options for a batch's proof. [`check_verdict`] compares the scores, which have each

@@ -18,7 +18,7 @@ pub(crate) struct Sample {
 impl Proofs {
     pub(crate) fn sample(&self) -> Sample {
         let mut inner = self.inner();
-        let waiting = (inner.waiting.iter()).flat_map(|it| it.turns().map(|turn| turn.id));
+        let waiting = inner.waiting.iter().map(|answer| answer.id);
         let unproved = waiting.chain(inner.proving.keys().map(|(id, _)| *id));
         let times = unproved.filter_map(|id| inner.records.get(&id)?.queued_unix_s);
         let oldest_unproved_s = times.min().map_or(0, |it| unix_now().saturating_sub(it));

@@ -10,6 +10,18 @@ fn id(i: u8) -> ProofId {
     ProofId([i; 16])
 }
 
+/// Opens a state folder, as a server of these models does when it starts.
+pub(super) fn restore(folder: &Path, models: &[Digest], batching: Batching) -> Arc<Proofs> {
+    let lines = crate::log::chain(&folder.join(LOG_FOLDER)).unwrap();
+    let settings = QueueSettings {
+        models: models.to_vec(),
+        refusals: BTreeMap::new(),
+        batching,
+        data_key: None,
+    };
+    Proofs::restore(folder, &lines, settings).unwrap()
+}
+
 /// Creates queued answer `i` of an API key; the first `prompt_tokens` of `ids` are the prompt.
 fn queued(i: u8, key: &str, ids: &[u32], prompt_tokens: u32) -> QueuedAnswer {
     QueuedAnswer::new(
@@ -107,7 +119,8 @@ fn answers_with_different_sampling_are_not_duplicates() {
         sampled(3, 5),
         sampled(4, 6),
     ];
-    let digests: std::collections::BTreeSet<_> = queue.iter().map(QueuedAnswer::digest).collect();
+    let digests: std::collections::BTreeSet<_> =
+        queue.iter().map(QueuedAnswer::cache_key).collect();
     assert_eq!(digests.len(), 3);
     assert_eq!(
         members(&take_batch(&mut queue, &NO_WAIT).unwrap()),
@@ -165,7 +178,9 @@ async fn log_answer(
     let ids = answer.ids.clone();
     let sequence = answer.sequence();
     let entry = log.append(answer).await.unwrap();
-    proofs.mark_logged(id(i), entry, ids, sequence, prove, "user");
+    let decoding = AnswerDecoding::default();
+    let requester = Requester::of_user(key, "user");
+    proofs.mark_logged(id(i), entry, ids, sequence, decoding, prove, requester);
 }
 
 #[tokio::test]
@@ -178,8 +193,8 @@ async fn a_restart_requeues_only_unproved_answers() {
             .map(|state| state["state"].as_str().unwrap().to_owned())
     };
     {
-        let (log, lines) = Log::open(&log_dir).unwrap();
-        let proofs = Proofs::restore(folder.path(), &log_dir, &lines, &[[1; 32]], NO_WAIT).unwrap();
+        let (log, _) = Log::open(&log_dir).unwrap();
+        let proofs = restore(folder.path(), &[[1; 32]], NO_WAIT);
         for (i, key, prove) in [
             (1, "a", true),
             (2, "a", false),
@@ -206,21 +221,23 @@ async fn a_restart_requeues_only_unproved_answers() {
         assert_eq!(state(&proofs, 1, "a").as_deref(), Some("proved"));
         // A key cannot see another key's proofs.
         assert_eq!(
-            (state(&proofs, 1, "b"), proofs.file(id(1), "b")),
+            (
+                state(&proofs, 1, "b"),
+                proofs.file_of(id(1), "b", Variant::Own)
+            ),
             (None, None)
         );
     }
-    let (_log, lines) = Log::open(&log_dir).unwrap();
-    let proofs = Proofs::restore(folder.path(), &log_dir, &lines, &[[1; 32]], NO_WAIT).unwrap();
+    let _log = Log::open(&log_dir).unwrap();
+    let proofs = restore(folder.path(), &[[1; 32]], NO_WAIT);
     let states: Vec<_> = [(1, "a"), (2, "a"), (3, "b"), (4, "c")]
         .iter()
         .filter_map(|&(i, key)| state(&proofs, i, key))
         .collect();
     assert_eq!(states, ["proved", "not_asked", "failed", "queued"]);
-    assert_eq!((proofs.unproved(), proofs.latest("a", 9).len()), (1, 2));
+    assert_eq!((proofs.unproved(), proofs.latest_ids("a", 9).len()), (1, 2));
     // If its model is not served, the answer stays queued for a later process that serves it.
-    let other_model_proofs =
-        Proofs::restore(folder.path(), &log_dir, &lines, &[[2; 32]], NO_WAIT).unwrap();
+    let other_model_proofs = restore(folder.path(), &[[2; 32]], NO_WAIT);
     assert_eq!(
         (
             other_model_proofs.unproved(),
@@ -238,8 +255,8 @@ async fn a_restart_requeues_only_unproved_answers() {
 async fn an_identical_answer_for_the_same_key_reuses_the_proof() {
     let folder = tempfile::tempdir().unwrap();
     let log_dir = folder.path().join("log");
-    let (log, lines) = Log::open(&log_dir).unwrap();
-    let proofs = Proofs::restore(folder.path(), &log_dir, &lines, &[[1; 32]], NO_WAIT).unwrap();
+    let (log, _) = Log::open(&log_dir).unwrap();
+    let proofs = restore(folder.path(), &[[1; 32]], NO_WAIT);
     log_answer(&log, &proofs, 1, 7, "a", true).await;
     let NextAction::Prove(batch) = proofs.wait_for_next_action() else {
         panic!("expected a batch")
@@ -275,8 +292,8 @@ async fn an_identical_answer_for_the_same_key_reuses_the_proof() {
 async fn several_proofs_are_in_flight_and_end_in_any_order() {
     let folder = tempfile::tempdir().unwrap();
     let log_dir = folder.path().join("log");
-    let (log, lines) = Log::open(&log_dir).unwrap();
-    let proofs = Proofs::restore(folder.path(), &log_dir, &lines, &[[1; 32]], NO_WAIT).unwrap();
+    let (log, _) = Log::open(&log_dir).unwrap();
+    let proofs = restore(folder.path(), &[[1; 32]], NO_WAIT);
     let take_next_batch = || {
         if let NextAction::Prove(batch) = proofs.wait_for_next_action() {
             *batch
@@ -339,9 +356,7 @@ async fn several_proofs_are_in_flight_and_end_in_any_order() {
     );
 
     // The next process proves exactly what was in flight.
-    let lines = crate::log::check(&log_dir).unwrap();
-    let next_process =
-        Proofs::restore(folder.path(), &log_dir, &lines, &[[1; 32]], NO_WAIT).unwrap();
+    let next_process = restore(folder.path(), &[[1; 32]], NO_WAIT);
     let states = [(1, "a"), (2, "a"), (3, "b"), (4, "c")]
         .map(|(i, key)| status_field(&next_process, i, key, "state"));
     assert_eq!(states, ["proved", "proved", "proved", "queued"]);
@@ -381,10 +396,11 @@ async fn a_state_folder_from_an_earlier_release_opens_intact() {
             .collect::<Vec<_>>(),
         [("app", false, 60), ("old", true, 0)]
     );
-    let proofs = Proofs::restore(folder.path(), &log_dir, &lines, &[], NO_WAIT).unwrap();
+    let proofs = restore(folder.path(), &[], NO_WAIT);
     let states = proofs
-        .latest(&keys[0].id, 9)
+        .latest_ids(&keys[0].id, 9)
         .into_iter()
+        .filter_map(|id| proofs.state(id, &keys[0].id))
         .map(|proof| (proof["state"].clone(), proof["file_bytes"].clone()));
     assert_eq!(
         states.collect::<Vec<_>>(),

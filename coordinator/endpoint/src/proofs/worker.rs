@@ -7,8 +7,8 @@ use super::continued::{ContinueError, ContinuedProof};
 use super::lineage::Lineage;
 use super::outcome::{Event, Outcome};
 use super::record::{Progress, StoredProof};
-use super::statement::{has_statement, measure_batch, verify_batch_proof};
-use super::{Inner, Pause, Proofs, State, Variant, conversation};
+use super::statement::measure_batch;
+use super::{Inner, Pause, Proofs, State, Variant};
 use crate::id::ProofId;
 use crate::model::{Model, ServedModel};
 use obelysk_net::backoff::Backoff;
@@ -22,8 +22,6 @@ use std::time::{Duration, Instant};
 
 /// Number of failed proof attempts after which an answer is marked as failed.
 const MAX_TRIES: u32 = 5;
-/// Number of failed attempts after which a conversation's turns get their own proofs.
-const MAX_CONVERSATION_TRIES: u32 = 2;
 /// Number of failed attempts at a continued proof after which the answer gets one of format 4.
 const MAX_CONTINUED_TRIES: u32 = 2;
 /// Number of failed attempts after which a compressed proof is given up. Each takes long, and the
@@ -120,14 +118,14 @@ pub(super) enum NextAction {
 
 /// Proves queued answers until [`Proofs::stop`] is called. Proofs are deleted after `retention`, if
 /// it is set. Several threads may call this, each with its own prover.
-pub fn work(
+pub(crate) fn work(
     proofs: &Proofs,
     models: &[Arc<Model>],
     prover: &mut dyn Prover,
     retention: Option<Duration>,
 ) {
     proofs.inner().retention = retention;
-    proofs.inner().set_models(models, &proofs.batching);
+    proofs.inner().set_models(models);
     loop {
         if proofs.inner().starts_sweep() {
             proofs.sweep(retention);
@@ -188,8 +186,8 @@ impl Inner {
     }
 
     /// Like [`batch::take_batch`], but returns no batch during a backoff, and skips answers
-    /// identical to one that is being proved.
-    fn next_batch(&mut self, batching: &Batching) -> Result<Batch, Option<Duration>> {
+    /// that wait for another proof: an identical one, or their parent.
+    pub(super) fn next_batch(&mut self, batching: &Batching) -> Result<Batch, Option<Duration>> {
         if let Some(remaining) = self
             .pause
             .and_then(|pause| pause.until.checked_duration_since(Instant::now()))
@@ -202,9 +200,14 @@ impl Inner {
             .filter_map(|(&(_, variant), progress)| Some((variant, progress.statement_hash?)))
             .collect();
         let can_compress = self.can_compress();
+        let waiting = self.waiting.iter();
+        let children = waiting.filter(|answer| self.pending_parent(answer).is_some());
+        let children: BTreeSet<_> = children.map(|it| (it.id, it.variant)).collect();
         let must_wait = |answer: &mut QueuedAnswer| {
             let is_duplicate = (answer.cache_key()).is_some_and(|key| in_flight.contains(&key));
-            is_duplicate || (answer.variant == Variant::Compressed && !can_compress)
+            is_duplicate
+                || children.contains(&(answer.id, answer.variant))
+                || (answer.variant == Variant::Compressed && !can_compress)
         };
         let held: Vec<QueuedAnswer> = self.waiting.extract_if(.., must_wait).collect();
         let batch = batch::take_batch(&mut self.waiting, batching);
@@ -235,10 +238,8 @@ impl Inner {
                 percent: 0,
                 statement_hash: member.cache_key().map(|(_, digest)| digest),
             };
-            for answer in member.turns() {
-                self.set_state(answer.id, batch.variant, State::Proving);
-                self.proving.insert((answer.id, batch.variant), progress);
-            }
+            self.set_state(member.id, batch.variant, State::Proving);
+            self.proving.insert((member.id, batch.variant), progress);
         }
     }
 }
@@ -305,37 +306,14 @@ impl Proofs {
         prover: &mut dyn Prover,
         batch: &mut Batch,
     ) -> Result<(), ProveError> {
-        if batch.is_conversation() {
-            let separate = conversation::measure(model, batch)?;
-            self.inner().separate(separate, true);
-            self.notify();
-            if batch.members.is_empty() {
-                return Ok(());
-            }
-        } else {
-            measure_batch(model, batch)?;
-        }
+        measure_batch(model, batch)?;
         let on_progress = |percent: u8| self.set_progress(batch, percent);
-        let proof = match self.proof_of_other_variant(model, batch) {
-            Some(proof) => proof,
-            None => prover.prove(model, batch, &on_progress)?,
-        };
+        let proof = prover.prove(model, batch, &on_progress)?;
         let _files_guard = self.lock_files();
         let event = self.store_proof(batch.variant, &proof)?;
         self.end_backoff();
         self.finish_batch(batch, &event);
         Ok(())
-    }
-
-    /// Returns the other variant's proof if it has this batch's statement. Two grammars often give
-    /// one answer the same masks.
-    fn proof_of_other_variant(&self, model: &Model, batch: &Batch) -> Option<Vec<u8>> {
-        let other = Variant::ALL.into_iter().find(|&v| v != batch.variant)?;
-        let id = batch.answers().next()?.id;
-        let file = self.inner().records.get(&id)?.stored(other)?.file()?;
-        let proof = self.read_file(&self.path(other, &file)).ok()?;
-        let proof = Some(proof).filter(|proof| has_statement(batch, proof))?;
-        verify_batch_proof(model, batch, proof).ok()
     }
 
     /// Queues a batch again after a failure, or gives up.
@@ -346,9 +324,6 @@ impl Proofs {
             self.start_backoff();
         }
         let reason = match error {
-            // A conversation needs more memory than its turns do, and a scoring pass. So a cluster
-            // that never takes it may still prove them.
-            ProveError::Away(reason) if batch.is_conversation() => reason,
             ProveError::Away(reason) => {
                 tracing::warn!(
                     reason,
@@ -361,11 +336,7 @@ impl Proofs {
         tracing::warn!(reason, answers = batch.answers().count(), "a proof failed");
         let earlier_tries = batch.answers().map(|answer| answer.failed_attempts).max();
         let tries = earlier_tries.unwrap_or_default() + 1;
-        if batch.is_conversation() && tries >= MAX_CONVERSATION_TRIES {
-            let turns = batch.into_members().flat_map(QueuedAnswer::into_turns);
-            self.inner().separate(turns.collect(), true);
-            self.notify();
-        } else if batch.variant == Variant::Continued && tries >= MAX_CONTINUED_TRIES {
+        if batch.variant == Variant::Continued && tries >= MAX_CONTINUED_TRIES {
             self.fall_back(&batch, format!("its continued proof failed: {reason}"));
         } else if tries >= MAX_TRIES
             || (batch.variant == Variant::Compressed && tries >= MAX_COMPRESSED_TRIES)
@@ -416,8 +387,6 @@ impl Proofs {
     pub(super) fn requeue(&self, members: impl Iterator<Item = QueuedAnswer>) {
         let mut inner = self.inner();
         for answer in members {
-            // The answer may join a conversation now, and so change its variant.
-            inner.proving.remove(&(answer.id, answer.variant));
             inner.push(answer);
         }
         drop(inner);
@@ -445,11 +414,9 @@ impl Proofs {
         for (member, index) in members {
             // A stranger who repeats one answer of a request must not get a proof with its others.
             let may_be_reused = has_one_text || !member.owner.is_anonymous();
-            for answer in member.turns() {
-                if let Some(entry) = self.entry(answer.id) {
-                    answers.push((answer.id, member.cache_key().filter(|_| may_be_reused)));
-                    entries.push((entry.number, *index));
-                }
+            if let Some(entry) = self.entry(member.id) {
+                answers.push((member.id, member.cache_key().filter(|_| may_be_reused)));
+                entries.push((entry.number, *index));
             }
         }
         event.trace(answers.iter().map(|(id, _)| id));

@@ -40,10 +40,6 @@ impl Service {
             ));
         }
         let waiting = self.recorder.proofs.unproved();
-        // Turns that wait for further ones must not fill the queue while the provers are idle.
-        if waiting + answers > self.config.max_unproved / 2 {
-            self.recorder.proofs.hurry_conversations();
-        }
         if waiting + answers > self.config.max_unproved {
             let text = format!("{waiting} answers wait for their proofs: retry later");
             return Err(ApiError::too_many_requests("proof_queue_full", 60, text));

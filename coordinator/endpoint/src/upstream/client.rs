@@ -2,6 +2,8 @@
 //!
 //! The key goes to that address only: redirects are not followed, proxy settings in the
 //! environment are ignored, and the key is removed from every message that is quoted.
+//!
+//! Events are split here, so that they have the same limit on their size as any other response.
 
 use super::UpstreamError;
 use obelysk_net::address::is_loopback_url;

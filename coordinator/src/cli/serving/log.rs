@@ -218,8 +218,7 @@ fn export(
     // its own message.
     let mut export_failed = false;
     let written = obelysk_files::replace_with(path, obelysk_files::Access::Private, |file| {
-        let excerpt =
-            excerpt::export_range_with_key(folder, data_key, from..=to, BufWriter::new(file));
+        let excerpt = excerpt::export_range(folder, data_key, from..=to, BufWriter::new(file));
         export_failed = excerpt.is_err();
         excerpt.map_err(Failure::from)
     });

@@ -19,7 +19,7 @@ use crate::cli::common::{device, signals};
 use obelysk_endpoint::keys::KeyFile;
 use obelysk_endpoint::{
     ClusterGeneration, DefaultSampling, Endpoint, EndpointConfig, EndpointError, EndpointOptions,
-    EndpointSettings, Prove, SamplingSetting, ServedModel,
+    Prove, SamplingSetting, ServedModel,
 };
 use obelysk_model::{StoredModel, WeightSource as _};
 use obelysk_node::config::AUTO_DEVICE;
@@ -46,13 +46,13 @@ pub(super) fn state_folder(home: &Home, explicit: Option<&PathBuf>) -> PathBuf {
 
 /// Serves until SIGINT or SIGTERM.
 pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
-    let settings: EndpointSettings = match &args.config {
+    let settings: EndpointConfig = match &args.config {
         Some(path) => daemon::read_settings(path)?,
-        None => EndpointSettings::default(),
+        None => EndpointConfig::default(),
     };
-    let config = apply_flags(settings.config, args);
-    let sampling_setting = args.default_sampling.unwrap_or(settings.default_sampling);
-    let configured_metrics = Some(settings.metrics_listen.as_str()).filter(|it| !it.is_empty());
+    let config = apply_flags(settings, args);
+    let sampling_setting = args.default_sampling.unwrap_or(config.default_sampling);
+    let configured_metrics = Some(config.metrics_listen.as_str()).filter(|it| !it.is_empty());
     let configured_metrics = configured_metrics
         .map(str::parse)
         .transpose()
@@ -62,8 +62,8 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let upstream_options = args.upstream.options()?;
     let state = state_folder(home, args.state.as_ref());
     let identity = args.identity.as_deref();
-    let configured_url = Some(settings.shared).filter(|it| !it.is_empty());
-    let configured_key = Some(settings.shared_key).filter(|it| !it.as_os_str().is_empty());
+    let configured_url = Some(config.shared.clone()).filter(|it| !it.is_empty());
+    let configured_key = Some(config.shared_key.clone()).filter(|it| !it.as_os_str().is_empty());
     let shared_location = shared::location(
         args.shared.clone().or(configured_url),
         args.shared_key.clone().or(configured_key),
@@ -73,7 +73,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
             "no model to serve: give --model, or set `models` in the settings file",
         ));
     }
-    let compresses = args.compress || settings.compress;
+    let compresses = args.compress || config.compress;
     if compresses && config.prove == Prove::None {
         return Err(Failure::input(
             "a server that makes no proofs cannot compress any: remove --compress or --prove none",
@@ -123,7 +123,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let proves_here = args.coordinator.is_none() && config.prove != Prove::None;
     let publicity = Publicity {
         home,
-        declared: [&args.public_model[..], &settings.public_models].concat(),
+        declared: [&args.public_model[..], &config.public_models].concat(),
         may_have_keys: shared_location.is_some() || KeyFile::in_folder(&state).path().exists(),
     };
     let mut folders = Vec::new();
@@ -223,7 +223,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let model_keys: BTreeMap<String, String> = (options.key_lists.iter())
         .map(|list| (hex(&list.model_id()), list.model_key().to_string()))
         .collect();
-    let max_delay_s = args.max_proof_delay.unwrap_or(settings.max_proof_delay_s);
+    let max_delay_s = args.max_proof_delay.unwrap_or(config.max_proof_delay_s);
     let max_delay = (max_delay_s > 0).then(|| Duration::from_secs(max_delay_s));
     let follows_fleet = args.max_proving.is_none();
     let proving_gpus = gpus.as_ref().filter(|_| proves_here);
@@ -232,7 +232,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let monitor = BacklogMonitor::new(&models, nodes.dialer.clone(), follows_fleet, max_delay);
     options.max_in_flight = follows_fleet.then_some(INITIAL_IN_FLIGHT as usize);
     options.metrics_listen = args.metrics_listen.or(configured_metrics);
-    let max_proof_bytes = args.max_proof_bytes.unwrap_or(settings.max_proof_bytes);
+    let max_proof_bytes = args.max_proof_bytes.unwrap_or(config.max_proof_bytes);
     options.max_proof_bytes = (max_proof_bytes > 0).then_some(max_proof_bytes);
     options.proving_cluster.clone_from(&nodes.dialer);
     let max_proving = args.max_proving.unwrap_or(MAX_IN_FLIGHT);
@@ -297,7 +297,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
             options.upstreams.insert(name, upstream);
         }
         let prover = Box::new(prover);
-        let endpoint = Endpoint::start_with_options(config, models, options, &state, prover)
+        let endpoint = Endpoint::start(config, models, options, &state, prover)
             .await
             .map_err(start_failure)?;
         if let Some(monitor) = monitor {

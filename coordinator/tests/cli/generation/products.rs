@@ -55,7 +55,7 @@ fn products_of_hidden_weights_are_cached_but_never_spilled() {
     assert!(times.iter().all(|times| *times > 1.0), "{times:?}");
 }
 
-/// Holds a conversation of two turns and [`ROWS`] rows, and returns the route of its proof.
+/// Holds a conversation of two turns and [`ROWS`] rows, and returns the route of the last turn's own proof.
 fn converse(server: &Server, first_token: u64) -> String {
     let mut text: Vec<Value> = (first_token..first_token + 30).map(Value::from).collect();
     let mut turn = |prompt_tokens: u64| {
@@ -73,7 +73,7 @@ fn converse(server: &Server, first_token: u64) -> String {
     let last = turn(ROWS - 2);
     assert_eq!(last["usage"]["prompt_tokens_details"]["cached_tokens"], 32);
     let id = last["id"].as_str().unwrap();
-    format!("/v1/proofs/{id}?scope=conversation&grammar=2&wait=20")
+    format!("/v1/proofs/{id}?wait=20")
 }
 
 fn wait_until_proved(server: &Server, route: &str) {

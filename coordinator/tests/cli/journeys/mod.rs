@@ -43,7 +43,7 @@ enum Choice {
     /// One joint tree, or separate trees for hidden weights.
     Ungrouped,
     OneTurn,
-    /// Two turns, which share a conversation's proof if the model can have one.
+    /// Two turns, whose proofs continue each other if the model allows that.
     Conversation,
     Attached,
     /// `prove --detach`, and then `job fetch`.

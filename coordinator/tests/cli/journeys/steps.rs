@@ -644,7 +644,7 @@ impl<'a> Journey<'a> {
         (Server::spawn(&mut self.client().command(&serve)), upstream)
     }
 
-    /// Holds a conversation of two turns, and verifies both with the proof of the first.
+    /// Holds a conversation of two turns, and verifies both after the last.
     fn converse(&self, model: &str) {
         let home = &self.client().home;
         let (server, _upstream) = self.serve("--batch-wait 1h --state chat");
@@ -666,24 +666,31 @@ impl<'a> Journey<'a> {
             prompt.extend(reply.iter().cloned().chain([json!(70)]));
             turn
         });
-        let id = turns[0]["response"]["id"].as_str().unwrap();
-        let route = format!("/v1/proofs/{id}?wait=5&scope=conversation&grammar=2");
-        let url = wait_until("the turns are proved", || {
-            let proof = server.get(&route, &[]).json();
-            assert_ne!(proof["state"], "failed", "{proof}");
-            proof["file_url"].as_str().map(str::to_owned)
-        });
-        download(&server, &url, &home.path("chat.obk"));
-        // Where a proof cannot have token lists, the turns are two sequences of a batch.
-        let is_joined = self.has(Plain) && self.has(Blake2s);
-        let outcomes = std::fs::read_to_string(home.path("chat/proofs-2.jsonl"));
-        let joined_proofs = outcomes.unwrap_or_default().matches("\"proved\"").count();
-        assert_eq!(joined_proofs, usize::from(is_joined));
-        for turn in turns {
+        // Where proofs cannot be continued, the turns are two sequences of a batch.
+        let is_continued = self.has(Plain) && self.has(Blake2s) && self.has(Grouped);
+        for (number, turn) in turns.iter().enumerate() {
+            let id = turn["response"]["id"].as_str().unwrap();
+            let route = format!("/v1/proofs/{id}?wait=5&continued=true");
+            let proof = wait_until("the turn is proved", || {
+                let proof = server.get(&route, &[]).json();
+                assert_ne!(proof["state"], "failed", "{proof}");
+                Some(proof).filter(|proof| proof["state"] == "proved")
+            });
+            assert_eq!(proof["continued"]["checkpoint"].is_string(), is_continued);
+            let file = format!("chat{number}.obk");
+            download(
+                &server,
+                proof["file_url"].as_str().unwrap(),
+                &home.path(&file),
+            );
+            let has_parent = !proof["continued"]["parent"].is_null();
+            // A hybrid inherits only whole chunks, which so short a text may lack.
+            assert!(has_parent == (is_continued && number == 1) || self.has(Hybrid));
+            let parent = if has_parent { "chat0.obk " } else { "" };
             home.write("request.json", turn["request"].to_string().as_bytes());
             home.write("response.json", turn["response"].to_string().as_bytes());
             let verdict = self.client().run(&format!(
-                "verify chat.obk {model} --prompt-from request.json --response response.json {}",
+                "verify {parent}{file} {model} --prompt-from request.json --response response.json {}",
                 self.tolerance_flags()
             ));
             assert_eq!(verdict["accepted"], true);

@@ -22,7 +22,7 @@ _MIN_POLL_INTERVAL_S = 1
 _MAX_BYTES = 1 << 30
 """Maximum response size, far above the size of any proof."""
 _RESPONSE_PROOF = "scope=conversation&grammar=2"
-"""The query for the proof that `verify_response` prefers. `verify` cannot check it, since it may cover a conversation."""
+"""The query for a proof that needs no other. It may be the stored proof of a conversation, which only `verify_response` checks."""
 _TRANSIENT = {408, 429, 500, 502, 503, 504}
 
 
@@ -59,8 +59,8 @@ class Client:
 
         `response` is what OpenAI's client returned, as an object or a dict, or the id of a proof. `timeout` is in seconds; None
         waits until proving ends, however long. Raises NotProved, RequestFailed and TimeoutError; ValueError for an answer that
-        has no proof, or several. With `for_response`, the proof is for the `proofs` of `verify_response` instead: it may cover
-        a whole conversation, and follows the current grammar.
+        has no proof, or several. With `for_response`, the proof is for the `proofs` of `verify_response` instead: it may be
+        the stored proof of a whole conversation.
         """
         ids = proof_ids(response)
         match ids:

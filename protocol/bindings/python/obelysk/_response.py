@@ -168,8 +168,8 @@ def verify_response(
     `timeout` limits the seconds for proving and downloading; without it, the call waits until the server has made no progress for
     600 seconds. `max_bytes` limits the size of the downloads that are held at one time (256 MiB).
 
-    A request with `"continued_proofs": true` gets a proof that may continue earlier ones. Those are downloaded and verified too,
-    unless `checkpoints` has theirs. It is a list, or a folder in which new checkpoints are stored too.
+    The proof of a chat's turn, or of a request with `"continued_proofs": true`, may continue earlier ones. Those are downloaded
+    and verified too, unless `checkpoints` has theirs. It is a list, or a folder in which new checkpoints are stored too.
 
     `compressed` asks for compressed proofs. Unless the model is a known one, they need its model key as `key`, or its `key_list`.
     Both come from `obelysk chain key`; never take them from the server. An answer without such a proof is verified with its

@@ -1,11 +1,11 @@
 //! Reads the prompt of a chat request, with its tools, reasoning and template options.
 
-use super::dialect::Dialect;
 use super::error::RequestError;
 use super::fields::{Fields, MAX_BODY_BYTES};
 use super::level::{OLDEST_VERIFIER, VerifierLevel};
 use super::messages::{self, MessageError, Roles};
 use super::prompt::{Chat, Preamble, Prompt};
+use super::stored::Dialect;
 use super::{response_format, tools};
 use obelysk_text::chat::{Conversation, PromptEnd};
 use serde_json::{Map, Value, json};

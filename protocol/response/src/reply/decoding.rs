@@ -107,14 +107,6 @@ impl From<Decoding> for AnswerDecoding {
     }
 }
 
-/// Gives a decoding the top-k that a top-p or a min-p implied before release 0.3.0. Stored responses
-/// and logs have it.
-#[must_use]
-pub fn with_earlier_top_k(decoding: Decoding) -> Decoding {
-    let earlier = decoding.clone().with_option(DecodingOption::TopK, 64.0);
-    earlier.unwrap_or(decoding)
-}
-
 /// Returns the names of the options and of the bias.
 pub(super) fn parameter_names() -> impl Iterator<Item = &'static str> {
     let options = DecodingOption::ALL.iter().map(|option| option.name());

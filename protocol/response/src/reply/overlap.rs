@@ -4,10 +4,10 @@
 use super::anthropic::OWN_PARAMETERS;
 use super::api::Api;
 use super::conversation;
-use super::dialect::Dialect;
 use super::level::VerifierLevel;
 use super::prompt::Prompt;
 use super::request::{LeveledFields, RequestRules};
+use super::stored::Dialect;
 use super::translation::translate_saved;
 
 /// Returns the prompt that a request has in this API, unless it is refused there.

@@ -3,13 +3,13 @@
 use super::channels;
 use super::control_tokens::{ControlTokens, encode_marked};
 use super::decoder::{ReplyDecoder, ReplyFormat, Syntax};
-use super::dialect::Dialect;
 use super::error::RequestError;
 use super::level::VerifierLevel;
 use super::messages::is_about_tools;
 use super::output::Reply;
 use super::pair::TextPair;
 use super::probe::Probe;
+use super::stored::Dialect;
 use super::survey::{self, WholeChat};
 use super::tags::TagSyntax;
 use super::tools::{CallRules, restore_spaces};

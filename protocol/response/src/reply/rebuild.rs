@@ -2,12 +2,12 @@
 
 use super::abilities::Abilities;
 use super::api::Api;
-use super::dialect::Dialect;
 use super::error::RequestError;
 use super::fields::{Fields, Kind};
 use super::level::VerifierLevel;
 use super::prompt::Prompt;
 use super::request::{self, LeveledFields, Request, RequestRules};
+use super::stored::Dialect;
 use super::translation::translate_saved;
 use super::{conversation, overlap};
 use crate::warnings::Warnings;

@@ -3,11 +3,11 @@
 
 use super::abilities::Abilities;
 use super::default_sampling::DefaultSampling;
-use super::dialect::Dialect;
 use super::error::RequestError;
 use super::fields::Kind;
 use super::level::{OLDEST_VERIFIER, VerifierLevel};
 use super::request::{Request, RequestRules, read_request};
+use super::stored::Dialect;
 use super::token_limits::TOKEN_LIMITS;
 use crate::warnings::{WarningCode, Warnings};
 use obelysk_protocol::circuit::decoding::DecodingOption;

@@ -261,21 +261,6 @@ impl Constraint {
         tools.map(|(name, schema)| (name.as_str(), schema.as_deref()))
     }
 
-    /// Whether this is a constraint of grammar 1, which forbids some valid answers.
-    #[must_use]
-    pub const fn is_released(&self) -> bool {
-        self.grammar == stored::GRAMMAR
-    }
-
-    /// Returns the constraint that grammar 1 applies to the same request, if it applies one.
-    #[must_use]
-    pub fn released(&self) -> Option<Self> {
-        if self.is_released() {
-            return Some(self.clone());
-        }
-        self.has_grammar_1.then(|| stored::translate(self))?
-    }
-
     /// Returns the mask of each token of a completion, or no masks if all are free.
     ///
     /// # Errors
@@ -300,12 +285,6 @@ impl Constraint {
         let next = Matcher::new(self, vocabulary.clone())
             .and_then(|mut matcher| matcher.mask_after(completion));
         next == Err(SchemaError::TooManyMasks)
-    }
-
-    /// Returns the content's schema, or the demanded call, as a constraint of grammar 1.
-    pub(crate) fn in_grammar_1(&self) -> Result<Self, SchemaError> {
-        let earlier = stored::translate(self).ok_or(SchemaError::Malformed)?;
-        stored::compile(&earlier).map(|_| earlier)
     }
 
     /// Takes the schema of `logged`, if it is the same apart from the drift of doubles.

@@ -1,14 +1,12 @@
 //! Finds the proved sequence that answers one choice of a request, and checks how it was decoded.
 
 use super::VerifiedChoice;
-use super::conversation::{Conversation, TurnDecoding, greedy_tokens};
 use super::error::Mismatch;
 use super::exchange::Exchange;
 use super::replay::Replay;
 use crate::reply::{Completion, EncodedPrompt, ReplyDecoder, SeedSource};
 use crate::seed::{Derivation, SeedSignature};
 use obelysk_protocol::circuit::decoding::DecodingOption;
-use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::circuit::{Sampling, Sequence};
 use obelysk_protocol::verifier::verdict::scale_warning;
 use obelysk_protocol::verifier::{CompletionScore, TokenScore, Verdict, Warning};
@@ -16,18 +14,18 @@ use std::cmp::Reverse;
 
 /// One sequence of a valid proof, or its beginning up to the end of a turn.
 #[derive(Clone, Copy)]
-struct Candidate<'a> {
-    verdict: &'a Verdict,
+pub(super) struct Candidate<'a> {
+    pub verdict: &'a Verdict,
     /// Its index in the proof.
-    position: usize,
-    sequence: &'a Sequence,
+    pub position: usize,
+    pub sequence: &'a Sequence,
     /// The ids of its prompt and completion.
-    ids: &'a [u32],
-    score: &'a CompletionScore,
+    pub ids: &'a [u32],
+    pub score: &'a CompletionScore,
     /// The scores of the tokens of `ids` after the prompt.
-    scores: &'a [TokenScore],
+    pub scores: &'a [TokenScore],
     /// The parameters with which the verifier itself sampled those tokens from their lists.
-    resampled: Option<Sampling>,
+    pub resampled: Option<Sampling>,
 }
 
 /// A proved answer that obeys the request.
@@ -51,13 +49,13 @@ pub(super) struct Answer<'a> {
 
 /// The seed that a choice must have.
 #[derive(Clone, Copy, Default)]
-struct RequiredSeed {
+pub(super) struct RequiredSeed {
     /// The seed, unless the server could choose it.
-    seed: Option<u64>,
+    pub seed: Option<u64>,
     signature: Option<SeedSignature>,
 }
 
-fn candidates(verdict: &Verdict) -> impl Iterator<Item = Candidate<'_>> {
+pub(super) fn candidates(verdict: &Verdict) -> impl Iterator<Item = Candidate<'_>> {
     let mut rest = verdict.accepted().ids.as_slice();
     let sequences = verdict.accepted().sequences.iter().zip(verdict.scores());
     sequences
@@ -124,90 +122,6 @@ impl<'a> Replay<'a> {
         })
     }
 
-    /// Looks for the choice among the turns of conversations.
-    fn find_turn(&self, index: usize) -> Result<Answer<'a>, Mismatch> {
-        let prompt = &self.prompt(index).ids;
-        let mut reason = None;
-        for (verdict, encoded_lists) in self.model.verdicts.iter().zip(&self.model.lists) {
-            let mut found: Vec<_> = candidates(verdict).collect();
-            found.retain(|candidate| {
-                candidate.sequence.prompt as usize <= prompt.len()
-                    && candidate.ids.len() > prompt.len()
-                    && candidate.ids.starts_with(prompt)
-            });
-            // An echoed prompt needs scores of its own.
-            if found.is_empty() || self.request.decoding.scores_prompt {
-                continue;
-            }
-            let all_lists = encoded_lists.decode();
-            if all_lists.is_none() && verdict.checkpoint().is_none() {
-                continue;
-            }
-            let required = self.required_seed(index)?;
-            for whole in found {
-                let lists = all_lists.as_ref().map(|all| &all[whole.position]);
-                for turn in self.turns(index, whole, lists, required) {
-                    let answer = self.judge(index, &turn, required);
-                    match answer.and_then(|answer| self.compare_choice(&answer).map(|()| answer)) {
-                        Ok(answer) => return Ok(answer),
-                        Err(mismatch) => reason = reason.or(Some(mismatch)),
-                    }
-                }
-            }
-            reason = reason.or(Some(Mismatch::Sampling(index)));
-        }
-        Err(reason.unwrap_or(Mismatch::Prompt(index)))
-    }
-
-    /// Cuts a sequence that continues a choice's prompt where its reply can end: where the request
-    /// ends it, or else before the first token that is not the model's. A continued proof has no `lists`.
-    fn turns(
-        &self,
-        index: usize,
-        whole: Candidate<'a>,
-        lists: Option<&SequenceLists>,
-        required: RequiredSeed,
-    ) -> Vec<Candidate<'a>> {
-        let prompt = &self.prompt(index).ids;
-        let resampled = match self.request.sampling() {
-            None => None,
-            Some(requested) => match required.seed.or(self.exchange.claimed_seed(index)) {
-                None => return Vec::new(),
-                Some(seed) => Some(Sampling { seed, ..requested }),
-            },
-        };
-        let rest = &whole.ids[prompt.len()..];
-        let limit = rest
-            .len()
-            .min(self.request.max_tokens.unwrap_or(usize::MAX));
-        let requested = self.read(index, resampled, &rest[..limit]).tokens;
-        let descriptor = &self.model.registered.descriptor;
-        let first_row = prompt.len() - whole.sequence.prompt as usize;
-        let decoding = TurnDecoding::new(&self.request.decoding.sampled(resampled));
-        let own = decoding.and_then(|decoding| match lists {
-            Some(lists) => Conversation::new(descriptor, whole.ids, *whole.sequence, lists)?
-                .own_tokens(prompt, decoding, requested),
-            None if decoding == TurnDecoding::Greedy && whole.sequence.sampling.is_none() => {
-                greedy_tokens(whole.score, first_row, requested)
-            }
-            None => None,
-        });
-        let Some(own) = own else {
-            return Vec::new();
-        };
-        // The gaps of a greedy reply are judged later, with the tolerance. A sampled one has none.
-        let mut lengths = vec![if resampled.is_some() { own } else { requested }, own];
-        lengths.dedup();
-        lengths.retain(|&length| length > 0);
-        let cut = |length: usize| Candidate {
-            ids: &whole.ids[..prompt.len() + length],
-            scores: &whole.scores[first_row..][..length],
-            resampled,
-            ..whole
-        };
-        lengths.into_iter().map(cut).collect()
-    }
-
     /// Looks for the choice among whole sequences. A proof may have several for one prompt, from
     /// requests with other limits or seeds.
     fn find_sequence(&self, index: usize) -> Result<Answer<'a>, Mismatch> {
@@ -251,7 +165,7 @@ impl<'a> Replay<'a> {
         Err(reason)
     }
 
-    fn required_seed(&self, index: usize) -> Result<RequiredSeed, Mismatch> {
+    pub(super) fn required_seed(&self, index: usize) -> Result<RequiredSeed, Mismatch> {
         let Some(sampling) = self.request.sampling_of(index) else {
             return Ok(RequiredSeed::default());
         };
@@ -328,7 +242,7 @@ impl<'a> Replay<'a> {
 
     /// Checks the masks, gaps, length and log-probabilities of a sequence with the right prompt and
     /// seed.
-    fn judge(
+    pub(super) fn judge(
         &self,
         index: usize,
         candidate: &Candidate<'a>,

@@ -29,9 +29,8 @@ const BASE_TIMEOUT_S: u64 = POLL_S + 10;
 /// A slower server counts as stalled.
 const MIN_BYTES_PER_S: u64 = 32 << 10;
 
-/// The parameters that ask for a conversation's proof and for the current grammar. Releases without
-/// those ignore them.
-const PREFERRED_PROOF: &str = "scope=conversation&grammar=2";
+/// The parameters with which a server sends the stored proof of a conversation, if it has one.
+const STORED_PROOF: &str = "scope=conversation&grammar=2";
 /// The parameter that asks for a continued proof. The server may still send another.
 pub(super) const CONTINUED_PROOF: &str = "continued=true";
 
@@ -225,10 +224,11 @@ impl<'a> Collector<'a> {
                     Attempt::Declined(reason) => self.declined = Some(reason),
                 }
             }
-            let preferred = (!exchange.needs_own_proof(index)).then_some(PREFERRED_PROOF);
-            let parameters = preferred
-                .into_iter()
-                .chain(continued.then_some(CONTINUED_PROOF));
+            // A server that has no continued proof may send a conversation's in its place.
+            let accepts_any = !exchange.needs_own_proof(index);
+            let may_continue = continued && (accepts_any || exchange.asks_for_continued_proofs());
+            let stored = accepts_any.then_some(STORED_PROOF).into_iter();
+            let parameters = stored.chain(may_continue.then_some(CONTINUED_PROOF));
             let query = parameters.collect::<Vec<_>>().join("&");
             if let Some(state) = self.proved_state(&id, &query)? {
                 states.push((id, state));
@@ -351,6 +351,10 @@ impl<'a> Collector<'a> {
 }
 
 impl Exchange {
+    pub(super) fn asks_for_continued_proofs(&self) -> bool {
+        self.request().is_ok_and(|request| request.continued_proofs)
+    }
+
     /// Whether a choice's seed is only in its own proof: the server chose it, and the client did not
     /// keep the field that names it.
     fn needs_own_proof(&self, index: usize) -> bool {

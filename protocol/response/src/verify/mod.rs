@@ -7,7 +7,6 @@
 
 mod answer;
 mod compressed;
-pub mod conversation;
 pub mod download;
 mod encoders;
 mod error;
@@ -16,6 +15,7 @@ mod exchange;
 mod expected;
 mod parents;
 mod replay;
+mod stored;
 mod verdict;
 
 pub use crate::received::{VerifiedCall, VerifiedMessage};
@@ -77,7 +77,8 @@ pub struct ResponseOptions {
     /// The sampling that the server is expected to give a request without a temperature. Any other
     /// gives a warning. Never take it from the response.
     pub default_sampling: Option<DefaultSampling>,
-    /// Asks the server for continued proofs even if the request lacks `"continued_proofs": true`.
+    /// Accepts a continued proof, which servers make for the turns of a chat, and downloads its parents.
+    /// This is the default. Without it, only a request with `"continued_proofs": true` gets one.
     pub continued_proofs: bool,
     /// The API to which the request was sent. Without it, the request must leave no doubt whether it
     /// is for Chat Completions or for the Messages API.
@@ -104,7 +105,7 @@ impl Default for ResponseOptions {
             log_key: None,
             raw: false,
             default_sampling: None,
-            continued_proofs: false,
+            continued_proofs: true,
             api: None,
             compressed: false,
             key: None,
@@ -140,8 +141,8 @@ impl Exchange {
         self.verify_proofs(evidence, &mut Vec::new(), false)
     }
 
-    /// Like [`Self::verify`], for a caller that keeps checkpoints. It asks for continued proofs if
-    /// the request or the options do, and downloads the earlier proofs whose checkpoints are missing.
+    /// Like [`Self::verify`], for a caller that keeps checkpoints. It asks for continued proofs, and
+    /// downloads the earlier proofs whose checkpoints are missing.
     ///
     /// The checkpoint of each valid proof is appended to `checkpoints`, whatever the outcome. Pass
     /// them again with the downloads, and for later responses.
@@ -157,9 +158,8 @@ impl Exchange {
         evidence: &Evidence<'_>,
         checkpoints: &mut Vec<Checkpoint>,
     ) -> Result<Progress, ResponseError> {
-        let is_asked = || self.request().is_ok_and(|request| request.continued_proofs);
-        let continued =
-            self.kind != Kind::Embedding && (self.options.continued_proofs || is_asked());
+        let continued = self.kind != Kind::Embedding
+            && (self.options.continued_proofs || self.asks_for_continued_proofs());
         self.verify_proofs(evidence, checkpoints, continued)
     }
 

@@ -31,7 +31,7 @@ pub(super) struct ProvedModel {
     pub eos_ids: Vec<u32>,
     pub verdicts: Vec<Verdict>,
     /// The token lists of each verdict's proof.
-    pub lists: Vec<super::conversation::EncodedLists>,
+    pub lists: Vec<super::stored::EncodedLists>,
     vocabulary: OnceCell<Option<Arc<Vocabulary>>>,
 }
 
@@ -53,7 +53,7 @@ impl ProvedModel {
             template,
             eos_ids: files.eos_ids()?,
             verdicts,
-            lists: super::conversation::EncodedLists::of_all(proofs),
+            lists: super::stored::EncodedLists::of_all(proofs),
             vocabulary: OnceCell::new(),
         })
     }

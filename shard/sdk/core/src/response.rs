@@ -195,7 +195,7 @@ impl ResponseVerifier {
         self.verify_from(request, response, &mut Vec::new())
     }
 
-    /// Like [`Self::verify`], for the steps of an agent whose requests have `"continued_proofs": true`.
+    /// Like [`Self::verify`], for the turns of a chat or the steps of an agent, whose proofs continue each other.
     /// The checkpoint of each valid proof is appended to `checkpoints`. Pass the same list for the next
     /// response, which then needs only its own proof. Missing earlier proofs are downloaded.
     ///

@@ -25,8 +25,7 @@ use crate::cli::common::output::{Out, hex};
 use crate::cli::tools::secrets::loaded;
 pub use assess::Assessor;
 use obelysk_endpoint::audit::{
-    Assessment, HistoryProof, Report, Scope, check_with_criteria, folder_reader, render,
-    sample_log_with_receipts,
+    Assessment, HistoryProof, Report, Scope, check_with_criteria, folder_reader, render, sample_log,
 };
 use obelysk_endpoint::log::{self, DataKey, LogError};
 use obelysk_endpoint::receipt::ClientReceipts;
@@ -515,7 +514,7 @@ fn select_sample(
         signature: args.drand_signature.as_deref(),
     };
     let (randomness, drand) = randomness::resolve(out, randomness_choice, source, checkpoint)?;
-    let report = sample_log_with_receipts(
+    let report = sample_log(
         log,
         data_key,
         checkpoint.map(|signed| signed.size).or(size),

@@ -18,9 +18,32 @@ use serde_json::{Value, json};
 /// The number of this grammar.
 pub(crate) const GRAMMAR: u32 = 1;
 
+impl Constraint {
+    /// Whether this is a constraint of grammar 1, which forbids some valid answers.
+    #[must_use]
+    pub const fn is_released(&self) -> bool {
+        self.grammar == GRAMMAR
+    }
+
+    /// Returns the constraint that grammar 1 applies to the same request, if it applies one.
+    #[must_use]
+    pub fn released(&self) -> Option<Self> {
+        if self.is_released() {
+            return Some(self.clone());
+        }
+        self.has_grammar_1.then(|| translate(self))?
+    }
+
+    /// Returns the content's schema, or the demanded call, as a constraint of grammar 1.
+    pub(crate) fn in_grammar_1(&self) -> Result<Self, SchemaError> {
+        let earlier = translate(self).ok_or(SchemaError::Malformed)?;
+        compile(&earlier).map(|_| earlier)
+    }
+}
+
 /// Returns the constraint that release 0.2.0 puts on the content or on the demanded call of
 /// `current`. The result has not been compiled.
-pub fn translate(current: &Constraint) -> Option<Constraint> {
+fn translate(current: &Constraint) -> Option<Constraint> {
     let (schema, prefix) = match &current.calls {
         _ if current.text.is_some() || current.tokens.is_some() => return None,
         None => (canonical(parse(&current.schema).ok()?).ok()?, ""),
