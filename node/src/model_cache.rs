@@ -12,13 +12,13 @@
 
 mod files;
 mod groups;
-mod merge;
 mod obstacles;
 mod pins;
 mod placement;
 mod sharing;
 mod sources;
 mod space;
+mod stored;
 pub(crate) mod ungrouped;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +39,6 @@ use files::{
     CachedModel, create_private_folder, disk_error, file_matches, folder_name, invalid_model,
     model_folders, remove_if_invalid, remove_temporary_files, shared_file_bytes, write_atomically,
 };
-pub use merge::merge_cache;
 use obelysk_net::error::TransportError;
 use obelysk_net::models::{MAX_MANIFEST_BYTES, ModelFile, ModelManifest, published_models};
 use obelysk_net::trace::hex;
@@ -54,6 +53,7 @@ pub(crate) use pins::PinnedSegment;
 use sources::FailedSources;
 use space::Reservations;
 pub(crate) use space::space_for_codewords;
+pub use stored::merge_cache;
 
 /// Subfolder for partial downloads.
 const PARTS_FOLDER: &str = "parts";

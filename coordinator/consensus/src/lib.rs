@@ -25,8 +25,9 @@ pub use memory::MemoryLog;
 pub use solo::{Solo, SoloError};
 
 /// The newest format of the log's entries and snapshots that this release reads. Format 2 adds the
-/// ledger's records. A member stops at an entry of a later format, so a new one needs a new wire version.
-pub const LOG_FORMAT: u32 = 2;
+/// ledger's records, and format 3 the results of tasks. A member stops at an entry of a later format, so a
+/// new one needs a new wire version.
+pub const LOG_FORMAT: u32 = 3;
 /// Maximum size of an entry. The cluster authority's largest documents fit; blobs never go through
 /// the log.
 pub const MAX_ENTRY_BYTES: usize = 16 << 20;

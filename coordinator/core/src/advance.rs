@@ -23,7 +23,8 @@ impl State {
         effects: &mut Vec<Effect>,
     ) {
         if !self.jobs.contains_key(&job) && !self.ended_jobs.contains(&job) {
-            if self.jobs.len() >= MAX_JOBS || segments == 0 {
+            let proofs = self.jobs.values().filter(|job| job.graph.is_none());
+            if proofs.count() >= MAX_JOBS || segments == 0 {
                 effects.push(Effect::FailJob {
                     job,
                     failure: JobFailure::TooMany(MAX_JOBS),
@@ -123,7 +124,15 @@ impl State {
     }
 
     pub(super) fn fail_job(&mut self, job: JobId, failure: JobFailure, effects: &mut Vec<Effect>) {
-        if self.jobs.contains_key(&job) {
+        if let Some(graph) = self.graph(job) {
+            let reason = match failure {
+                JobFailure::Lethal { work, .. } | JobFailure::Failing { work, .. } => {
+                    format!("{}: {failure}", graph.label(work))
+                }
+                _ => failure.to_string(),
+            };
+            self.fail_graph(job, reason, effects);
+        } else if self.jobs.contains_key(&job) {
             effects.push(Effect::Record(Fact::Failed {
                 job,
                 reason: failure.to_string(),
@@ -136,7 +145,10 @@ impl State {
     /// Removes an ended job, acknowledges its results that are being checked, and revokes its
     /// leases.
     pub(super) fn close_job(&mut self, id: JobId, effects: &mut Vec<Effect>) {
-        self.ended_jobs.insert(id);
+        // A job of tasks has its record outside the scheduler, and may be opened again.
+        if self.graph(id).is_none() {
+            self.ended_jobs.insert(id);
+        }
         for candidate in self
             .jobs
             .remove(&id)
@@ -152,21 +164,53 @@ impl State {
             });
         }
         self.queue.retain(|job| *job != id);
-        for epoch in self.leases.of_job(id) {
-            if let Some(lease) = self.leases.remove(epoch) {
-                effects.push(Effect::Revoke {
-                    node: lease.node,
-                    epoch,
-                });
+        self.revoke_leases(self.leases.of_job(id), effects);
+    }
+
+    /// Opens a job. One with the same id is closed, and leaves the new one its place in the queue.
+    pub(super) fn replace_job(&mut self, job: Job, effects: &mut Vec<Effect>) {
+        let id = job.id;
+        let position = self.queue.iter().position(|other| *other == id);
+        self.close_job(id, effects);
+        self.ended_jobs.remove(&id);
+        self.jobs.insert(id, job);
+        self.queue.insert(position.unwrap_or(self.queue.len()), id);
+        self.init_worker_set(id);
+    }
+
+    pub(super) fn revoke_leases(&mut self, epochs: Vec<u64>, effects: &mut Vec<Effect>) {
+        for epoch in epochs {
+            let Some(lease) = self.leases.remove(epoch) else {
+                continue;
+            };
+            if let Some(item) = self
+                .jobs
+                .get_mut(&lease.job)
+                .and_then(|job| job.item_mut(lease.work))
+            {
+                item.release(epoch);
             }
+            effects.push(Effect::Revoke {
+                node: lease.node,
+                epoch,
+            });
+        }
+    }
+
+    /// Sets whether the checker has yet to load the model of jobs that this leader took over. Their steps
+    /// that need no node wait for it, because they would fail.
+    pub fn set_awaits_model(&mut self, model: [u8; 32], awaits_model: bool) {
+        for job in self.jobs.values_mut().filter(|job| job.model == model) {
+            job.awaits_model = awaits_model;
         }
     }
 
     /// Starts the steps that need no node: deriving the challenge once all commits are accepted,
     /// and assembling the proof once all pieces are.
     pub(super) fn advance_jobs(&mut self, effects: &mut Vec<Effect>) {
+        self.advance_graphs(effects);
         for (id, job) in &mut self.jobs {
-            if std::mem::take(&mut job.needs_advance) {
+            if !job.awaits_model && std::mem::take(&mut job.needs_advance) {
                 advance_job(*id, job, effects);
             }
         }

@@ -154,6 +154,7 @@ impl State {
             } => {
                 self.on_job_sized(job, priority, peak_bytes, &mut effects);
             }
+            Input::Task(input) => self.on_task_input(input, &mut effects),
             Input::Cancel { job } => self.fail_job(job, JobFailure::Cancelled, &mut effects),
         }
         self.advance_jobs(&mut effects);

@@ -1,4 +1,4 @@
-//! Decides which machines `obelysk autoscale` starts, drains and stops.
+//! Decides which machines `obelysk cluster autoscale` starts, drains and stops.
 //!
 //! A machine's name shows whose it is, and the provider lists the machines that exist. The
 //! autoscaler therefore stores nothing: after a restart it adopts the machines with its prefix.

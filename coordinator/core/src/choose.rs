@@ -108,6 +108,11 @@ impl State {
             .map(|(node, _)| item.failures_of(*node))
             .min()
             .unwrap_or(0);
+        if let Some(graph) = &job.graph {
+            let node =
+                self.choose_task_node(job, graph, work, |node| self.is_eligible(&context, node));
+            return node.map_or(Choice::WaitForNode, Choice::Node);
+        }
         let assigned = self.eligible_assigned_node(&context);
         if let Some(assigned) = assigned {
             if job.workers.is_free(assigned) {
@@ -175,10 +180,11 @@ impl State {
         matches!(self.choose_node(id, work), Choice::Node(_))
     }
 
-    /// Returns whether the node has the memory for the item and is no party to its dispute.
+    /// Returns whether the node has the memory for the item, is no party to its dispute, and may vote on it.
     fn is_suitable(&self, context: &ChoiceContext<'_>, node: NodeId) -> bool {
         !context.dispute_parties.contains(&node)
             && self.has_memory_for(context.id, context.job, context.work, node)
+            && self.may_vote(context.job, context.work, node)
     }
 
     /// Returns whether the node is usable and suitable. A node that failed at the item is eligible
@@ -189,6 +195,7 @@ impl State {
             && !(context.has_untried_node && context.has_failed_on(node))
             && context.item.failures_of(node) <= context.max_failures
             && !self.yields_to_larger_node(context.id, context.job, context.work, node)
+            && self.can_start(context.job, node)
     }
 
     fn eligible_assigned_node(&self, context: &ChoiceContext<'_>) -> Option<NodeId> {
@@ -340,6 +347,8 @@ impl State {
             && self.has_memory_for(id, job, work, node)
             && !self.yields_to_larger_node(id, job, work, node)
             && !job.items.get(&work).is_some_and(is_avoided)
+            && self.may_vote(job, work, node)
+            && self.can_start(job, node)
     }
 }
 

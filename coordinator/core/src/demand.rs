@@ -1,7 +1,7 @@
 //! Estimates the number of nodes that the queued work would keep busy. The estimate is a pure
 //! function of a cluster view, the jobs' estimates, the measured costs of earlier items, and a policy.
 //!
-//! This module only produces the number. `obelysk autoscale`, or another autoscaler, applies it.
+//! This module only produces the number. `obelysk cluster autoscale`, or another autoscaler, applies it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -55,7 +55,7 @@ impl State {
                 };
                 // The node gets its next item before this result is checked, so the share cannot wait for that.
                 let cores = self.members.get(*node).map_or(1, |member| member.cores);
-                let measured_us = self.fleet.measured_cost(&sample, cores);
+                let measured_us = self.fleet.measured_cost(*node, cores, *core_us, wall_ms);
                 self.shares
                     .correct(lease.job, lease.charged_us, measured_us);
                 self.fleet.pending_samples.insert(*epoch, sample);
@@ -100,7 +100,7 @@ impl State {
 
     /// Returns whether a failure counts towards the node's suspension. It does not if the job is
     /// the likelier cause, or one unprovable job would suspend healthy nodes for all others.
-    fn is_fault_of_node(&self, node: NodeId, epoch: u64, reason: &str) -> bool {
+    pub(super) fn is_fault_of_node(&self, node: NodeId, epoch: u64, reason: &str) -> bool {
         let is_own = |lease: &&Lease| lease.node == node && node != NodeId::REFEREE;
         let Some(lease) = self.leases.get(epoch).filter(is_own) else {
             return false;

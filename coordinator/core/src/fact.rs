@@ -2,9 +2,12 @@
 //! in order, before any of its consequences becomes visible.
 
 use obelysk_net::engine::WorkKind;
+use obelysk_net::identity::NodeKeyId;
+use obelysk_net::service::tasks::TaskId;
 use obelysk_wire::BlobRef;
 
 use crate::outcome::Report;
+use crate::task_messages::TaskRecord;
 use crate::types::{JobId, Needs, NodeId, Work};
 
 /// Cost estimates for a model, learned from accepted results. Times are scaled to a reference
@@ -17,6 +20,33 @@ pub struct CostEstimates {
     /// For each kind of work in ascending order, the third quartile of its duration in reference
     /// milliseconds.
     pub quartiles: Vec<(WorkKind, u64)>,
+}
+
+/// A change to a *run*, which is the stored work of a job that compresses or registers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RunChange {
+    /// The run was begun or resumed. Its results stay.
+    Opened {
+        /// The name of the model that is being registered, or of the compression.
+        name: String,
+        /// The checkpoint that is being registered.
+        source: String,
+        /// At most two further blobs to retain, in place of any earlier ones.
+        files: Vec<BlobRef>,
+    },
+    /// A node delivered a result, which replaces any earlier one of that node for that task.
+    Done(TaskRecord),
+    /// A result has failed its check.
+    Retracted {
+        /// The result's task.
+        task: TaskId,
+        /// The result's author.
+        node: NodeKeyId,
+    },
+    /// Only this blob, the job's result, is still needed.
+    Finished(BlobRef),
+    /// The run was dropped.
+    Forgotten,
 }
 
 /// A durable fact about the cluster.
@@ -120,6 +150,13 @@ pub enum Fact {
         trial_us: u64,
         /// The machine's memory in bytes, or 0 if unknown.
         memory_bytes: u64,
+    },
+    /// The stored work of a job of tasks has changed.
+    Run {
+        /// The job's id.
+        job: JobId,
+        /// The change.
+        change: RunChange,
     },
     /// A model's cost estimates, recorded periodically. They affect only scheduling, never
     /// correctness.

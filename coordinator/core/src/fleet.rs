@@ -305,13 +305,19 @@ impl Fleet {
     }
 
     /// Returns the cost of a result in reference core-microseconds.
-    pub(super) fn measured_cost(&self, sample: &CostSample, cores: u32) -> u64 {
+    pub(super) fn measured_cost(
+        &self,
+        node: NodeId,
+        cores: u32,
+        core_us: u64,
+        wall_ms: u64,
+    ) -> u64 {
         // A GPU node's CPU time is a share of its process's, much of which is spent waiting.
-        let scaled_us = match self.gpu_speed(sample.node) {
-            Some(speed) => max_core_us(sample.wall_ms, 1).saturating_mul(speed),
-            None => (sample.core_us)
-                .clamp(1, max_core_us(sample.wall_ms, cores))
-                .saturating_mul(self.core_speed(sample.node)),
+        let scaled_us = match self.gpu_speed(node) {
+            Some(speed) => max_core_us(wall_ms, 1).saturating_mul(speed),
+            None => core_us
+                .clamp(1, max_core_us(wall_ms, cores))
+                .saturating_mul(self.core_speed(node)),
         };
         scaled_us / REFERENCE_CORE_SPEED
     }
@@ -325,7 +331,7 @@ impl Fleet {
             wall_ms,
             ..
         } = sample;
-        let core_us = self.measured_cost(&sample, cores);
+        let core_us = self.measured_cost(node, cores, sample.core_us, wall_ms);
         if self.costs.len() < MAX_COSTS || self.costs.contains_key(&key) {
             let previous = self.costs.get(&key).copied();
             let peak_bytes = min_nonzero(previous.map_or(0, |it| it.peak_bytes), peak_bytes);

@@ -56,14 +56,18 @@ impl State {
             && job.workers.usable().iter().any(is_better)
     }
 
-    /// Returns whether an item is too large for the GPU of every node that has the model.
+    /// Returns whether an item is too large for the GPU of every node that has the model. A task
+    /// has no such estimate.
     pub(super) fn exceeds_every_gpu(&self, id: JobId, work: Work) -> bool {
-        self.jobs.get(&id).is_some_and(|job| {
-            self.members.iter().all(|(node, member)| {
-                node == NodeId::REFEREE
-                    || !member.models.contains(&job.model)
-                    || self.exceeds_gpu(id, job, work, node)
+        self.jobs
+            .get(&id)
+            .filter(|job| job.graph.is_none())
+            .is_some_and(|job| {
+                self.members.iter().all(|(node, member)| {
+                    node == NodeId::REFEREE
+                        || !job.runs_on(member)
+                        || self.exceeds_gpu(id, job, work, node)
+                })
             })
-        })
     }
 }

@@ -15,6 +15,7 @@ use crate::job::Job;
 use crate::leases::Lease;
 use crate::messages::Effect;
 use crate::state::State;
+use crate::task_messages::TaskEffect;
 use crate::types::{JobId, NodeId, Work};
 
 /// Minimum running time before an item is hedged. An eighth of the lease duration is used instead
@@ -26,6 +27,10 @@ const NEARLY_DONE_PERMILLE: u32 = 900;
 const NEARLY_DONE_TIMEOUT_FACTOR: u64 = 4;
 /// Hedge timeout, in lease durations, while the usual duration of a kind of work is unknown.
 const DEFAULT_TIMEOUT_LEASES: u64 = 64;
+/// The steps of a graph differ too much for a usual duration. A task's timeout is this multiple of its job's
+/// longest task, and at least this many lease durations.
+const LONGEST_TASK_FACTOR: u64 = 4;
+const MIN_TASK_TIMEOUT_LEASES: u64 = 10;
 /// Maximum initial hedge timeout, in lease durations. The cap is needed because the estimates rest
 /// on speeds that nodes report themselves.
 const MAX_TIMEOUT_LEASES: u64 = 128;
@@ -142,6 +147,13 @@ impl State {
         };
         item.hedge_lease = Some(epoch);
         item.hedge_count += 1;
+        if let Some(graph) = self.graph(id) {
+            let note = format!(
+                "a node is slow {}; another also runs the task",
+                graph.label(work)
+            );
+            self.emit_task_effects(id, [TaskEffect::Note(note)], effects);
+        }
         true
     }
 
@@ -156,7 +168,7 @@ impl State {
         else {
             return (Vec::new(), IdleNodes::new());
         };
-        for kind in WorkKind::OF_GROUP {
+        for kind in WorkKind::OF_GROUP.into_iter().chain([WorkKind::Task]) {
             let min_timeout_ms = self.base_timeout_ms(job, kind, top_speed);
             for (since_ms, work) in job.agenda.running(kind) {
                 let elapsed_ms = self.now_ms.saturating_sub(since_ms);
@@ -279,6 +291,10 @@ impl State {
 
     /// Returns the straggler timeout for an item of this kind with no more than average cost.
     fn base_timeout_ms(&self, job: &Job, kind: WorkKind, speed: u64) -> u64 {
+        if let Some(graph) = &job.graph {
+            let timeout_ms = graph.times.longest_ms.saturating_mul(LONGEST_TASK_FACTOR);
+            return timeout_ms.max(self.lease_periods_ms(MIN_TASK_TIMEOUT_LEASES));
+        }
         let Some(quartile) = self.fleet.quartile(job.model, kind) else {
             return self.lease_periods_ms(DEFAULT_TIMEOUT_LEASES);
         };

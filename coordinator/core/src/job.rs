@@ -10,7 +10,9 @@ use obelysk_net::engine::links::LinkStates;
 use obelysk_wire::BlobRef;
 
 use crate::agenda::Agenda;
+use crate::member_table::Member;
 use crate::outcome::{JobEvent, Report};
+use crate::task_graph::Graph;
 use crate::types::{JobId, Needs, NodeId, Work};
 use crate::worker_set::WorkerSet;
 
@@ -160,6 +162,8 @@ pub(super) struct Job {
     pub(super) spec: BlobRef,
     /// Number of layer groups.
     pub(super) segments: u32,
+    /// Set if the job compresses or registers. It then has no model, specification or groups.
+    pub(super) graph: Option<Box<Graph>>,
     /// The groups whose piece did not continue from the one before it.
     pub(super) contested: BTreeSet<u32>,
     /// Such a group, from its discovery until the pending join has failed.
@@ -174,6 +178,8 @@ pub(super) struct Job {
     accepted_counts: [u32; WorkKind::EVERY.len()],
     /// The commits from which a challenge is currently being derived.
     pub(super) pending_challenge_commits: Option<Vec<BlobRef>>,
+    /// Set while the checker lacks the job's model, and so can neither derive a challenge nor assemble a proof.
+    pub(super) awaits_model: bool,
     /// Whether the checker is assembling the proof.
     pub(super) is_finishing: bool,
     /// The assigned (preferred) node of each segment.
@@ -233,6 +239,7 @@ impl Job {
             model,
             spec,
             segments,
+            graph: None,
             contested: BTreeSet::new(),
             newly_contested: None,
             items: works().map(|work| (work, Item::default())).collect(),
@@ -240,6 +247,7 @@ impl Job {
             commits_in_challenge: 0,
             accepted_counts: [0; WorkKind::EVERY.len()],
             pending_challenge_commits: None,
+            awaits_model: false,
             is_finishing: false,
             assigned_nodes: BTreeMap::new(),
             excluded_nodes: BTreeSet::new(),
@@ -264,6 +272,24 @@ impl Job {
             empty_blob: BlobRef::of(&[]),
             phases: BTreeMap::new(),
             peak_bytes: 0,
+        }
+    }
+
+    /// Creates a job whose items are the votes on a graph's steps.
+    pub(super) fn of_tasks(id: JobId, graph: Box<Graph>) -> Self {
+        Self {
+            items: graph.items().map(|work| (work, Item::default())).collect(),
+            changed_items: graph.items().collect(),
+            graph: Some(graph),
+            ..Self::new(id, [0; 32], BlobRef::of(&[]), 0)
+        }
+    }
+
+    /// Returns whether a node has the job's model, or takes tasks if the job has those.
+    pub(super) fn runs_on(&self, member: &Member) -> bool {
+        match self.graph {
+            Some(_) => member.task_offer.is_some(),
+            None => member.models.contains(&self.model),
         }
     }
 

@@ -142,7 +142,7 @@ impl Leases {
         }
     }
 
-    fn set_deadline(&mut self, epoch: u64, deadline_ms: u64) {
+    pub(super) fn set_deadline(&mut self, epoch: u64, deadline_ms: u64) {
         let Some(lease) = self.by_epoch.get_mut(&epoch) else {
             return;
         };

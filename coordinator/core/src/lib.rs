@@ -9,9 +9,12 @@
 //! - A result counts only for the inputs that it was computed from.
 //! - A node is quarantined only for a result that arrived intact and is wrong.
 //!
-//! A job has a forward, a commit and a prove item for each layer group. The wire and the log number
+//! A proof has a forward, a commit and a prove item for each layer group. The wire and the log number
 //! groups as *segments*. Forward results (hidden states) are trusted until the group's commit, which
 //! recomputes them, contradicts them.
+//!
+//! A job that compresses or registers has items of the kind `Task`, for the steps of its graph (`task_graph`).
+//! Their results are checked by a vote, or by the coordinator's verifier.
 //!
 //! [`ledger`] contains the part of the state that survives a change of leader. It is a pure
 //! function of the log.
@@ -19,7 +22,7 @@
 //! The modules form layers, and each imports only from its own layer or those before it, without
 //! cycles:
 //!
-//! 1. Plain data: `types`, `limits`, `outcome`, `fact`, `messages` and `inconsistency`.
+//! 1. Plain data: `types`, `limits`, `outcome`, `fact`, `messages`, `task_messages` and `inconsistency`.
 //! 2. Data structures that know nothing of [`State`], such as `leases`, `agenda`, `fleet`, `job`
 //!    and [`ledger`].
 //! 3. `state`, which combines them.
@@ -77,18 +80,23 @@ mod spare_nodes;
 mod state;
 mod state_holders;
 mod stored;
+mod task_graph;
+mod task_messages;
+mod task_nodes;
+mod tasks;
 mod ticket_table;
 mod tickets;
 mod types;
 mod verdicts;
 pub mod view;
+mod votes;
 mod weights;
 mod worker_set;
 mod workers;
 
 pub use obelysk_coordinator_consensus::MAX_TERM;
 
-pub use fact::{CostEstimates, Fact};
+pub use fact::{CostEstimates, Fact, RunChange};
 pub use fleet::MAX_FAULTS;
 pub use limits::{MAX_ATTEMPTS, MAX_JOBS, MAX_NODE_DEATHS};
 pub use messages::{Effect, Input};
@@ -96,4 +104,9 @@ pub use outbox::Outbox;
 pub use outcome::{JobEvent, JobFailure, Report};
 pub use share_table::DEFAULT_PRIORITY;
 pub use state::State;
+pub use task_messages::{
+    TaskCheck, TaskEffect, TaskInput, TaskOffer, TaskProgress, TaskRecord, TaskRequest,
+    TaskSettings,
+};
 pub use types::{JobId, Needs, NodeId, Policy, Work};
+pub use votes::describe_node;

@@ -3,9 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use obelysk_net::service::tasks::Worker;
 use obelysk_wire::MAX_HELD_EPOCHS;
 
 use crate::inconsistency::Inconsistency;
+use crate::task_messages::TaskOffer;
 use crate::types::NodeId;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,6 +24,10 @@ pub(super) enum ConnectionState {
 #[derive(Debug, Clone)]
 pub(super) struct Member {
     pub(super) models: BTreeSet<[u8; 32]>,
+    /// Set while the node has a stream on which it takes tasks.
+    pub(super) task_offer: Option<TaskOffer>,
+    /// Epoch of the node's latest lease on a task.
+    pub(super) task_epoch: Option<u64>,
     pub(super) cores: u32,
     pub(super) connection_state: ConnectionState,
     /// Epoch of the lease on the node's device, whether live or expired. The node gets no other
@@ -39,11 +45,19 @@ pub(super) struct Member {
 }
 
 impl Member {
+    /// Returns the epoch of the task that the node is running, even if that lease has ended.
+    pub(super) fn running_task(&self) -> Option<u64> {
+        self.running_epoch
+            .filter(|_| self.running_epoch == self.task_epoch)
+    }
+
     /// Returns the record of a quarantined node that is not connected. It exists so that the node
     /// cannot rejoin.
     pub(super) const fn absent_quarantined() -> Self {
         Self {
             models: BTreeSet::new(),
+            task_offer: None,
+            task_epoch: None,
             cores: 1,
             connection_state: ConnectionState::Quarantined,
             running_epoch: None,
@@ -117,6 +131,36 @@ impl Members {
             member.models = models;
             self.invalidate(node);
         }
+    }
+
+    pub(super) fn set_task_offer(&mut self, node: NodeId, offer: Option<TaskOffer>) {
+        let Some(member) = self.by_node.get_mut(&node) else {
+            return;
+        };
+        let has_changed = member.task_offer.is_some() != offer.is_some();
+        member.task_offer = offer;
+        if has_changed {
+            self.invalidate(node);
+        }
+    }
+
+    /// Notes that a node's new lease is on a task, and returns its offer.
+    pub(super) fn start_task(&mut self, node: NodeId, epoch: u64) -> Option<&mut TaskOffer> {
+        let member = self.by_node.get_mut(&node)?;
+        member.task_epoch = Some(epoch);
+        member.task_offer.as_mut()
+    }
+
+    pub(super) fn task_worker(&self, node: NodeId) -> Option<&Worker> {
+        Some(&self.by_node.get(&node)?.task_offer.as_ref()?.worker)
+    }
+
+    /// Returns the connected nodes that take tasks, whether or not they are busy.
+    pub(super) fn task_workers(&self) -> impl Iterator<Item = &Worker> {
+        let members = self.by_node.values();
+        let connected =
+            members.filter(|member| member.connection_state == ConnectionState::Connected);
+        connected.filter_map(|member| Some(&member.task_offer.as_ref()?.worker))
     }
 
     /// Makes the scheduler decide again which jobs a node can work on.

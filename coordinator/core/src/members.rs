@@ -12,6 +12,8 @@ use crate::member_table::{ConnectionState, Member};
 use crate::messages::Effect;
 use crate::outcome::{JobEvent, JobFailure};
 use crate::state::State;
+use crate::task_graph::step_of;
+use crate::task_messages::TaskEffect;
 use crate::types::{JobId, NodeId, Work};
 
 impl State {
@@ -40,6 +42,9 @@ impl State {
             if job.forward_source != ForwardSource::WorkItems {
                 job.agenda.mark_unpinned_hot();
             }
+        }
+        for id in self.queue.clone() {
+            self.check_task_deadline(id, effects);
         }
         // Record the changes to machines and jobs that the log's rate limit had deferred.
         self.record_deferred(effects);
@@ -108,6 +113,8 @@ impl State {
             node,
             Member {
                 models,
+                task_offer: None,
+                task_epoch: None,
                 cores,
                 connection_state,
                 running_epoch: running,
@@ -279,14 +286,18 @@ impl State {
             .map(ToString::to_string)
             .collect::<Vec<_>>()
             .join(", ");
-        effects.push(Effect::Notify {
-            job: id,
-            event: JobEvent::Lost {
-                work,
-                node,
-                reason: reason.to_owned(),
-            },
-        });
+        if let Some(graph) = &job.graph {
+            let text = format!(
+                "lost its connection when {} ({reason}); if it was killed for lack of memory, give it more",
+                graph.label(work)
+            );
+            let step = step_of(work);
+            self.emit_task_effects(id, [TaskEffect::Failed { step, node, text }], effects);
+        } else {
+            let reason = reason.to_owned();
+            let event = JobEvent::Lost { work, node, reason };
+            effects.push(Effect::Notify { job: id, event });
+        }
         if counts_against_item && lost_count >= MAX_NODE_DEATHS {
             self.fail_job(
                 id,

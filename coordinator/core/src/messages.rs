@@ -11,6 +11,7 @@ use obelysk_wire::BlobRef;
 
 use crate::fact::Fact;
 use crate::outcome::{JobEvent, JobFailure, Report};
+use crate::task_messages::{TaskEffect, TaskInput};
 use crate::types::{JobId, Needs, NodeId, Work};
 
 /// An event that the scheduler reacts to.
@@ -207,6 +208,8 @@ pub enum Input {
         /// Memory that each segment needs, in bytes; 0 or a missing entry means unknown.
         peak_bytes: Vec<u64>,
     },
+    /// An event of the jobs that compress or register.
+    Task(TaskInput),
     /// A job was cancelled.
     Cancel {
         /// The job's id.
@@ -328,6 +331,15 @@ pub enum Effect {
         job: JobId,
         /// The reason for the failure.
         failure: JobFailure,
+    },
+    /// An action or a report for a job that compresses or registers.
+    Task {
+        /// The job's id.
+        job: JobId,
+        /// The number under which it was opened, or 0 if it is closed.
+        opening: u64,
+        /// The action or report.
+        effect: TaskEffect,
     },
     /// Report a progress event.
     Notify {

@@ -20,6 +20,10 @@ impl Job {
             against: None,
             extra: self.empty_blob,
         };
+        // A task's inputs cannot change while it has items, and its graph knows them.
+        if self.graph.is_some() {
+            return self.has_inputs(work).then_some(needs);
+        }
         if let Some(previous) = work.segment.checked_sub(1) {
             needs.inputs.push(self.output(WorkKind::Forward, previous)?);
         }
@@ -34,6 +38,9 @@ impl Job {
 
     /// Returns whether [`Job::item_inputs`] would return `Some`.
     pub(super) fn has_inputs(&self, work: Work) -> bool {
+        if let Some(graph) = &self.graph {
+            return graph.steps.wanted.contains(&work);
+        }
         let has_state_after = |group| self.accepted(WorkKind::Forward, group).is_some();
         work.segment.checked_sub(1).is_none_or(has_state_after)
             && (work.kind < WorkKind::Commit || has_state_after(work.segment))

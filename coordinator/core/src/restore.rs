@@ -180,7 +180,11 @@ impl State {
             return false;
         }
         let is_trusted = self.members.get(node).is_some() && !self.members.is_quarantined(node);
-        let Some(job) = self.jobs.get_mut(&id).filter(|_| is_trusted) else {
+        let Some(job) = self
+            .jobs
+            .get_mut(&id)
+            .filter(|job| is_trusted && job.graph.is_none())
+        else {
             return false;
         };
         let Some(dependencies) = job.item_inputs(work).filter(|dependencies| {

@@ -156,7 +156,8 @@ impl State {
         } else {
             max_core_us(wall_ms, cores)
         });
-        let job = self.jobs.get_mut(&id)?;
+        // A task's result counts only if it arrives as one.
+        let job = self.jobs.get_mut(&id).filter(|job| job.graph.is_none())?;
         // The inputs have been retracted since, so the result is neither right nor wrong.
         if job.item_inputs(work).as_ref() != Some(&dependencies) {
             return None;
@@ -217,8 +218,11 @@ impl State {
             return;
         };
         let now = self.now_ms;
-        let retry_pause_ms = self.policy.retry_pause_ms;
-        let Some(job) = self.jobs.get_mut(&lease.job) else {
+        let Some(job) = self
+            .jobs
+            .get_mut(&lease.job)
+            .filter(|job| job.graph.is_none())
+        else {
             return;
         };
         if job.item_inputs(lease.work).as_ref() != Some(&lease.needs) {
@@ -246,19 +250,6 @@ impl State {
         if self.cross_check_stages(lease.job, lease.work, out) {
             return;
         }
-        let Some(item) = self
-            .jobs
-            .get_mut(&lease.job)
-            .and_then(|job| job.item_mut(lease.work))
-        else {
-            return;
-        };
-        item.failures.push((node, reason.clone()));
-        let failure_count = item.failures.len();
-        item.not_before_ms = now + retry_pause_ms * failure_count as u64;
-        let failed_nodes: BTreeSet<NodeId> = item.failures.iter().map(|(node, _)| *node).collect();
-        let fits_nowhere = failure_count >= MAX_OUT_OF_MEMORY * failed_nodes.len()
-            && item.out_of_memory.len() >= failure_count;
         let event = JobEvent::Failed {
             work: lease.work,
             node,
@@ -268,6 +259,25 @@ impl State {
             job: lease.job,
             event,
         });
+        self.count_failure(&lease, reason, out);
+    }
+
+    /// Counts a reported failure against its item, which is retried after a pause unless its job fails.
+    pub(super) fn count_failure(&mut self, lease: &Lease, reason: String, out: &mut Vec<Effect>) {
+        let node = lease.node;
+        let Some(item) = self
+            .jobs
+            .get_mut(&lease.job)
+            .and_then(|job| job.item_mut(lease.work))
+        else {
+            return;
+        };
+        item.failures.push((node, reason.clone()));
+        let failure_count = item.failures.len();
+        item.not_before_ms = self.now_ms + self.policy.retry_pause_ms * failure_count as u64;
+        let failed_nodes: BTreeSet<NodeId> = item.failures.iter().map(|(node, _)| *node).collect();
+        let fits_nowhere = failure_count >= MAX_OUT_OF_MEMORY * failed_nodes.len()
+            && item.out_of_memory.len() >= failure_count;
         // A reported failure costs little, so the job does not fail yet if a node has not tried the
         // item.
         self.refresh_workers();

@@ -32,7 +32,9 @@ impl State {
             self.dispatch_fully(out);
         }
         for id in self.queue.clone() {
-            self.check_wait_deadline(id, out);
+            if self.graph(id).is_none() {
+                self.check_wait_deadline(id, out);
+            }
         }
     }
 
@@ -42,8 +44,9 @@ impl State {
         loop {
             let first_epoch = self.next_epoch;
             let has_queued_moves = self.reconsider_moves();
+            let has_queued_tasks = self.reconsider_tasks();
             self.dispatch_hot_items(out);
-            if !has_queued_moves || self.next_epoch == first_epoch {
+            if !(has_queued_moves || has_queued_tasks) || self.next_epoch == first_epoch {
                 return;
             }
         }
@@ -166,6 +169,9 @@ impl State {
     /// tied to its segment's node), or one stolen from another node.
     fn find_item_for(&self, id: JobId, node: NodeId) -> Option<Work> {
         let job = self.jobs.get(&id).filter(|job| job.workers.is_free(node))?;
+        if let Some(graph) = &job.graph {
+            return self.find_task_for(job, graph, node);
+        }
         let would_take = |work: &Work| self.would_take(id, job, *work, node);
         let own_item = job.agenda.queue_of(node).find(would_take);
         let unpinned_item = job.agenda.unpinned().find(would_take);
@@ -214,7 +220,7 @@ impl State {
             return;
         };
         item.lease = Some(epoch);
-        if node != NodeId::REFEREE && item.dispute.is_none() {
+        if node != NodeId::REFEREE && item.dispute.is_none() && work.kind != WorkKind::Task {
             // Later items of this segment go to the same node, which holds the segment's
             // intermediate values.
             job.assign_segment(work.segment, node);
@@ -240,10 +246,15 @@ impl State {
         self.members.set_running(node, Some(epoch));
         self.next_epoch += 1;
         let since_ms = now;
-        let deadline_ms = now + self.policy.lease_ms;
         let adopted = false;
         let lease_dependencies = dependencies.clone();
-        let charged_us = self.fleet.cost(id, job.model, work);
+        let mut deadline_ms = now + self.policy.lease_ms;
+        let mut charged_us = self.fleet.cost(id, job.model, work);
+        if let Some(graph) = &job.graph {
+            // A task reports no progress, so its lease lasts as long as its node's stream.
+            deadline_ms = u64::MAX;
+            charged_us = graph.times.mean_cost_us();
+        }
         let lease = Lease {
             job: id,
             work,
@@ -268,6 +279,10 @@ impl State {
             .iter_mut()
             .filter(|(other, job)| **other != id && job.agenda.queue_len(node) > 0);
         other_jobs.for_each(|(_, job)| job.agenda.mark_backlogged(node));
+        if work.kind == WorkKind::Task {
+            self.send_task(id, work, node, epoch, out);
+            return Some(epoch);
+        }
         self.note_group_lease(id, work, node);
         out.push(Effect::Assign {
             node,

@@ -48,12 +48,14 @@ impl State {
             .collect()
     }
 
-    /// Returns the job that each node with GPUs is working on.
+    /// Returns the proof that each node with GPUs is working on.
     pub fn gpu_leases(&self) -> impl Iterator<Item = (NodeId, JobId)> {
         self.members.iter().filter_map(|(node, member)| {
             let lease = self.leases.get(member.running_epoch?)?;
             let has_gpus = self.fleet.machines.get(&node)?.gpu_bytes > 0;
-            (has_gpus && !lease.is_expired).then_some((node, lease.job))
+            // A task is billed the time that its node reports.
+            (has_gpus && !lease.is_expired && lease.work.kind != WorkKind::Task)
+                .then_some((node, lease.job))
         })
     }
 
@@ -113,6 +115,7 @@ impl State {
             .fold(0, u64::saturating_add);
         let owner = self.shares.owner(*job);
         let own_jobs: Vec<&Job> = (self.jobs.iter())
+            .filter(|(_, job)| job.graph.is_none())
             .filter_map(|(id, job)| (self.shares.owner(*id) == owner).then_some(job))
             .collect();
         let backlog_s = self.backlog_s(&own_jobs, requested_us);

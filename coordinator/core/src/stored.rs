@@ -29,16 +29,10 @@ impl State {
         }
         let model = job.model;
         let spec = job.spec;
-        let position = self.queue.iter().position(|other| *other == id);
-        // Closing revokes the leases, and drops the results that are being checked.
-        self.close_job(id, &mut effects);
-        self.ended_jobs.remove(&id);
-        self.jobs.insert(id, Job::new(id, model, spec, 1));
-        self.queue.insert(position.unwrap_or(self.queue.len()), id);
+        self.replace_job(Job::new(id, model, spec, 1), &mut effects);
         let sizes = self.fleet.segment_peak_bytes.get(&id).into_iter().flatten();
         let largest = Vec::from_iter(sizes.copied().max());
         self.fleet.set_job_sizes(id, largest);
-        self.init_worker_set(id);
         effects.push(Effect::Record(Fact::JobOpened {
             job: id,
             number,
@@ -58,8 +52,10 @@ mod tests {
     use obelysk_wire::BlobRef;
 
     use super::*;
+    use crate::job::ResultRecord;
     use crate::ledger::{Entry, Ledger, Roster};
-    use crate::types::{Needs, Policy, Work};
+    use crate::messages::Input;
+    use crate::types::{Needs, NodeId, Policy, Work};
 
     #[test]
     fn a_job_of_segments_starts_again_once_and_the_ledger_forgets_its_results() {
@@ -123,5 +119,46 @@ mod tests {
         assert_eq!((open.segments, open.accepted.len()), (1, 0));
         assert_eq!(state.jobs[&job].items.len(), WorkKind::OF_GROUP.len());
         assert_eq!(state.restart_as_one_group(job, 4, false), []);
+    }
+
+    #[test]
+    fn a_job_whose_model_is_loaded_late_waits_for_its_restart() {
+        let id = JobId([1; 32]);
+        let model = [7; 32];
+        let blob = BlobRef::of(b"blob");
+        let mut state = State::new(Policy {
+            lease_ms: 1000,
+            away_grace_ms: 500,
+            wait_deadline_ms: 10_000,
+            retry_pause_ms: 1,
+        });
+        // With all its commits, the job's next step is the checker's.
+        let mut job = Job::new(id, model, blob, 2);
+        for kind in [WorkKind::Forward, WorkKind::Commit] {
+            for work in [Work::new(kind, 0), Work::new(kind, 1)] {
+                let record = ResultRecord {
+                    node: NodeId(1),
+                    needs: job.item_inputs(work).unwrap(),
+                    output: blob,
+                };
+                job.set_result(work, record);
+            }
+        }
+        state.jobs.insert(id, job);
+        state.queue.push(id);
+        let needs_checker = |state: &mut State| {
+            let effects = state.apply(1, Input::Tick);
+            effects
+                .iter()
+                .any(|effect| matches!(effect, Effect::DeriveChallenge { .. }))
+        };
+
+        state.set_awaits_model(model, true);
+        assert!(!needs_checker(&mut state));
+        state.set_awaits_model(model, false);
+        assert!(needs_checker(&mut state.clone()), "a job of groups goes on");
+        state.restart_as_one_group(id, 1, false);
+        assert!(!needs_checker(&mut state));
+        assert_eq!(state.jobs[&id].segments, 1);
     }
 }

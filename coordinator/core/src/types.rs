@@ -51,7 +51,7 @@ impl fmt::Debug for JobId {
 pub struct Work {
     /// The kind of work.
     pub kind: WorkKind,
-    /// Index of the segment.
+    /// Index of the layer group, or of the vote in a job of tasks.
     pub segment: u32,
 }
 
@@ -63,7 +63,7 @@ impl Work {
     };
     /// The largest item in sort order.
     pub(super) const LAST: Self = Self {
-        kind: WorkKind::Joint,
+        kind: WorkKind::Task,
         segment: u32::MAX,
     };
 

@@ -128,14 +128,7 @@ impl State {
             job.needs_planning = true;
         }
         // Revoke all other leases of the item, whether live or expired.
-        for epoch in self.leases.of_item(id, work) {
-            if let Some(lease) = self.leases.remove(epoch) {
-                out.push(Effect::Revoke {
-                    node: lease.node,
-                    epoch,
-                });
-            }
-        }
+        self.revoke_leases(self.leases.of_item(id, work), out);
         if let Some(Dispute {
             reporter, reason, ..
         }) = dispute.filter(|dispute| dispute.reporter != node)
@@ -273,11 +266,12 @@ impl State {
 
     /// Excludes a node from the cluster and retracts all of its results that no other result
     /// confirms.
-    fn quarantine(&mut self, node: NodeId, reason: String, out: &mut Vec<Effect>) {
+    pub(super) fn quarantine(&mut self, node: NodeId, reason: String, out: &mut Vec<Effect>) {
         if node == NodeId::REFEREE {
             // The coordinator's own engine and checker disagree. No node is at fault, and no job
             // can be decided.
-            let jobs: Vec<JobId> = self.jobs.keys().copied().collect();
+            let proofs = self.jobs.values().filter(|job| job.graph.is_none());
+            let jobs: Vec<JobId> = proofs.map(|job| job.id).collect();
             for id in jobs {
                 self.fail_job(
                     id,
@@ -297,7 +291,7 @@ impl State {
             reason: reason.clone(),
         }));
         self.drop_leases(node, None, out);
-        for (id, job) in &mut self.jobs {
+        for (id, job) in self.jobs.iter_mut().filter(|(_, job)| job.graph.is_none()) {
             let event = JobEvent::Quarantined {
                 node,
                 reason: reason.clone(),

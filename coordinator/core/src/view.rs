@@ -17,7 +17,7 @@ pub struct View {
     pub now_ms: u64,
     /// Nodes ordered by number, including the referee (the coordinator's own prover).
     pub nodes: Vec<NodeView>,
-    /// Jobs in progress, in order of arrival.
+    /// Proofs in progress, in order of arrival.
     pub jobs: Vec<JobView>,
 }
 
@@ -30,7 +30,7 @@ pub struct NodeView {
     pub cores: u32,
     /// The node's status.
     pub standing: NodeStatus,
-    /// The lease that the node is running, if any.
+    /// The lease of a proof's item that the node is running, if any.
     pub running: Option<RunningLease>,
 }
 
@@ -158,6 +158,7 @@ impl State {
             jobs: self
                 .queue
                 .iter()
+                .filter(|id| self.graph(**id).is_none())
                 .filter_map(|id| Some(self.job_view(*id, self.jobs.get(id)?)))
                 .collect(),
         }
@@ -187,7 +188,10 @@ impl State {
             ConnectionState::Quarantined => NodeStatus::Quarantined,
         };
         let running = member.running_epoch.and_then(|epoch| {
-            let lease = self.leases.get(epoch)?;
+            let lease = self
+                .leases
+                .get(epoch)
+                .filter(|lease| lease.work.kind != WorkKind::Task)?;
             Some(RunningLease {
                 epoch,
                 job: lease.job,

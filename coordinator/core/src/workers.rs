@@ -52,8 +52,7 @@ impl State {
             );
         let member = self.members.get(node);
         for job in self.jobs.values_mut() {
-            let is_member =
-                worker.available && member.is_some_and(|member| member.models.contains(&job.model));
+            let is_member = worker.available && member.is_some_and(|member| job.runs_on(member));
             if is_member || job.workers.all.contains(&node) {
                 job.update_worker(node, worker, is_member, has_new_capacity);
             }
@@ -91,7 +90,7 @@ impl State {
             let is_member = self
                 .members
                 .get(*node)
-                .is_some_and(|member| member.models.contains(&job.model));
+                .is_some_and(|member| job.runs_on(member));
             if is_member {
                 job.update_worker(*node, *worker, true, false);
             }
@@ -138,7 +137,7 @@ impl State {
                 let is_member = self
                     .members
                     .get(*node)
-                    .is_some_and(|member| member.models.contains(&job.model));
+                    .is_some_and(|member| job.runs_on(member));
                 set_membership(&mut expected.all, *node, is_member);
                 set_membership(
                     &mut expected.trusted,

@@ -6,12 +6,13 @@ use std::time::Instant;
 
 use obelysk_coordinator_core::ledger::MAX_KNOWN;
 use obelysk_coordinator_core::view::View;
-use obelysk_coordinator_core::{Input, JobId, NodeId};
+use obelysk_coordinator_core::{Input, JobId, NodeId, TaskRecord, TaskSettings};
 use obelysk_net::engine::estimate::ItemEstimates;
 use obelysk_net::engine::links::LinkStates;
 use obelysk_net::identity::NodeKeyId;
 use obelysk_net::service::gpu::GpuReport;
 use obelysk_net::service::jobs::JobState;
+use obelysk_net::service::tasks::{TaskFailure, TaskResult};
 use obelysk_wire::{BlobRef, Message, NodeState};
 use tokio::sync::{mpsc, oneshot};
 
@@ -46,6 +47,7 @@ pub(super) enum Command {
     Join(Box<JoinRequest>),
     Supply(SupplyCommand),
     Gpu(GpuCommand),
+    Task(TaskCommand),
     /// A session ended; `clean` is true if the node said goodbye.
     SessionEnded {
         node: NodeId,
@@ -124,7 +126,7 @@ pub(super) enum Command {
         key: NodeKeyId,
         reply: oneshot::Sender<bool>,
     },
-    /// Quarantines a node whose stage a rerun has contradicted, or whose task had a wrong result.
+    /// Quarantines a node whose stage a rerun has contradicted.
     QuarantineNode {
         key: NodeKeyId,
         reason: String,
@@ -157,6 +159,32 @@ pub(super) enum GpuCommand {
     Report { key: NodeKeyId, report: GpuReport },
     /// The node has failed its retest.
     RetestFailed { key: NodeKeyId, reason: String },
+}
+
+/// An event of the jobs that compress or register, whose nodes are named by their keys.
+#[derive(Debug)]
+pub(super) enum TaskCommand {
+    /// Opens a job with its stored results.
+    Open {
+        job: JobId,
+        opening: u64,
+        settings: TaskSettings,
+        results: Vec<TaskResult>,
+    },
+    /// The node's offer has changed. The scheduler reads the current one, so the order of these does not matter.
+    ReadOffer { key: NodeKeyId },
+    /// The node's task has ended.
+    End {
+        key: NodeKeyId,
+        epoch: u64,
+        job: JobId,
+        outcome: Box<Result<TaskRecord, TaskFailure>>,
+    },
+    /// Requests the number of nodes that would finish the queued tasks within this time.
+    GetNodesNeeded {
+        target_ms: u64,
+        reply: oneshot::Sender<u32>,
+    },
 }
 
 /// A handle for sending messages to a node's session.

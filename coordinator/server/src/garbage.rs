@@ -48,8 +48,8 @@ pub(super) async fn collect_garbage(shared: Arc<Shared>) {
         };
         if referenced.journal_unreadable {
             let text = "no blobs are removed: the journal of unfinished registrations cannot be \
-                        read, so their outputs are unknown; the next registration on the cluster \
-                        replaces a lost journal";
+                        read, so their outputs are unknown; a leader gives up \
+                        a lost journal within a minute";
             tracing::warn!(place = shared.blobs.location(), text);
         }
         if !referenced.unreadable_models.is_empty() {

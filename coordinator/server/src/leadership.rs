@@ -93,9 +93,13 @@ async fn lead_term(
         return exit_reason;
     }
     let leader_role = Role::Leader { term };
+    // The loading goes on until the term ends, if it takes that long.
+    let mut loading = tokio::task::JoinSet::new();
+    let loading_context = context.clone();
+    loading.spawn(async move { loading_context.load_registrations().await });
     tokio::select! {
-        () = context.load_registrations() => {}
-        // Continue without the registration: only jobs of that model will fail.
+        _ = loading.join_next() => {}
+        // Continue without the registration: only the jobs of that model wait for it.
         () = tokio::time::sleep(STORE_TIMEOUT) => tracing::warn!("leading without the registration of an open job's model"),
         _ = role.wait_until(|role| *role != leader_role) => return ExitReason::LostLeadership("another coordinator leads".to_owned()),
         _ = stop.wait_until(|stop| *stop) => return ExitReason::Stopped,

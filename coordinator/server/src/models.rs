@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use obelysk_coordinator_blobs::{BlobError, Blobs};
 use obelysk_coordinator_core::JobId;
-use obelysk_coordinator_core::ledger::SharedLedger;
+use obelysk_coordinator_core::ledger::{Run, SharedLedger};
 use obelysk_coordinator_identity::{Document, LedgerStorage, Storage as _, StorageError};
 use obelysk_net::engine::Checker;
 use obelysk_net::identity::Id;
@@ -212,7 +212,7 @@ fn decode_names(bytes: &[u8]) -> Names {
         .collect()
 }
 
-/// Prefix of the line that points to the journal of unfinished registrations.
+/// Prefix of the line that points to a stored journal of tasks, until a leader has read that.
 const JOURNAL_LINE_PREFIX: &str = "tasks ";
 
 fn task_journal(ledger: &SharedLedger) -> Option<BlobRef> {
@@ -276,12 +276,12 @@ pub(crate) async fn referenced_blobs(ledger: &SharedLedger, blobs: &Blobs) -> Re
             _ => drop(referenced.unreadable_models.insert(model)),
         }
     }
+    (referenced.blobs).extend(ledger.lock().runs().values().flat_map(Run::blobs));
     if let Some(journal) = task_journal(ledger) {
         referenced.blobs.insert(journal);
-        match super::tasks::journal::referenced_outputs(blobs, journal).await {
+        match super::tasks::stored::referenced_outputs(blobs, journal).await {
             Ok(outputs) => referenced.blobs.extend(outputs),
-            // Nothing is collected until the journal can be read, or the next registration replaces
-            // it.
+            // Nothing is collected until the journal can be read, or a leader has given it up.
             Err(_) => referenced.journal_unreadable = true,
         }
     }
@@ -571,20 +571,17 @@ impl PublishedModels {
             .map(|()| true)
     }
 
-    /// Returns the journal blob, which lists the results of unfinished registrations.
+    /// Returns the stored journal of tasks, unless its results are in the ledger by now.
     pub(super) fn task_journal(&self) -> Option<BlobRef> {
         task_journal(&self.ledger)
     }
 
-    /// Replaces the journal blob, and returns once the change is committed.
-    pub(super) async fn set_task_journal(
-        &self,
-        journal: Option<BlobRef>,
-    ) -> Result<(), PublishError> {
+    /// Drops the reference to that journal, and returns once the change is committed.
+    pub(super) async fn forget_task_journal(&self) -> Result<(), PublishError> {
         let _guard = self.update_lock.lock().await;
         self.write_document(
             encode_document(&read_manifest_refs(&self.ledger), &self.all_names()),
-            journal,
+            None,
         )
         .await
     }

@@ -7,12 +7,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use obelysk_coordinator_consensus::{Consensus, ProposeError, Role};
-use obelysk_coordinator_core::ledger::{RecordChanges, SharedLedger, encode_records};
+use obelysk_coordinator_core::ledger::{Entry, RecordChanges, SharedLedger, encode_records};
 use obelysk_net::watch::WatchExt as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::state::CoordinatorState;
+
+/// Maximum number of entries in one proposal, so that many of them do not hold up the scheduler.
+const MAX_PROPOSED_ENTRIES: usize = 256;
 
 /// A kind of record, which is stored as JSON.
 pub(crate) trait Record: Serialize + DeserializeOwned {
@@ -73,6 +76,18 @@ impl Records {
             ledger: &self.ledger,
             uncommitted,
         }
+    }
+
+    /// Commits entries that the scheduler does not make.
+    pub(crate) async fn propose(&self, entries: &[Entry]) -> Result<(), ProposeError> {
+        let term = self.lock().uncommitted.term;
+        let term = term.ok_or(ProposeError::NotLeader { leader: None })?;
+        for batch in entries.chunks(MAX_PROPOSED_ENTRIES) {
+            self.consensus
+                .propose(term, batch.iter().map(Entry::encode).collect())
+                .await?;
+        }
+        Ok(())
     }
 
     /// Commits all changes so far.

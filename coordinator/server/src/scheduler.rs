@@ -18,6 +18,7 @@ mod restored_jobs;
 mod retention;
 mod snapshot;
 mod supply;
+mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,6 +45,7 @@ use crate::records::Records;
 use crate::replies::clip;
 use crate::state::CoordinatorState;
 use crate::store::Store;
+use crate::tasks::state::Tasks;
 use crate::write_health::{self, HandoverLimiter};
 use context::SchedulerContext;
 use effects::EffectQueue;
@@ -108,6 +110,7 @@ pub(super) struct Scheduler {
     observer: Arc<Observer>,
     accounts: Arc<Accounts>,
     records: Arc<Records>,
+    tasks: Arc<Tasks>,
     admissions: Arc<Admissions>,
     /// The time up to which leases on GPUs have been billed.
     gpus_billed_at: Instant,
@@ -134,6 +137,7 @@ impl Scheduler {
             admissions,
             accounts,
             records,
+            tasks,
             ..
         } = context;
         let CoordinatorState {
@@ -196,6 +200,7 @@ impl Scheduler {
             observer,
             accounts,
             records,
+            tasks,
             admissions,
             gpus_billed_at: Instant::now(),
         };
@@ -403,6 +408,7 @@ impl Scheduler {
                 let _ = reply.send(self.state.link_memory(&model));
             }
             Command::Supply(command) => self.handle_supply_command(command),
+            Command::Task(command) => self.handle_task_command(command),
             Command::Gpu(command) => self.handle_gpu_command(command),
             Command::ContestBoundary { job, group, reason } => {
                 self.state.contest_boundary(job, group);

@@ -694,8 +694,8 @@ async fn serve_node_stream(
             _ => None,
         };
     match message {
-        // Tasks are the steps of registering a model on the cluster. They have no lease, so their
-        // outputs are uploaded under the fixed `TASK_EPOCH`.
+        // A task's outputs are files that its node has announced, and are uploaded under the fixed
+        // `TASK_EPOCH`.
         Some(Message::BlobFetch(fetch)) if shared.tasks.is_input(key, fetch.blob) => {
             super::tasks::worker::send_input(shared, &fetch, &mut send).await
         }

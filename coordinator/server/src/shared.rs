@@ -84,7 +84,7 @@ pub(crate) struct Shared {
     pub(super) observer: Arc<Observer>,
     pub(super) calibrations: Calibrations,
     pub(super) supply: Supply,
-    pub(super) tasks: Tasks,
+    pub(super) tasks: Arc<Tasks>,
     /// Held while it is decided whose a model or a name is.
     pub(super) team_model_turn: tokio::sync::Mutex<()>,
     pub(super) team_uploads: crate::team_uploads::TeamUploads,

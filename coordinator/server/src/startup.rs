@@ -120,7 +120,9 @@ impl Coordinator {
         tokio::spawn(settle_periodically(Arc::downgrade(&accounts), gate.clone()));
         let permits = Arc::new(Semaphore::new(config.check_threads()));
         let peer_checks = Arc::new(PeerChecks::new(raft.as_ref(), config.check_threads()));
+        let tasks = Arc::new(Tasks::default());
         let context = SchedulerContext {
+            tasks: tasks.clone(),
             accounts: accounts.clone(),
             records: records.clone(),
             policy: config.policy(),
@@ -180,7 +182,7 @@ impl Coordinator {
             observer,
             calibrations: Calibrations::default(),
             supply: Supply::default(),
-            tasks: Tasks::default(),
+            tasks,
             team_model_turn: tokio::sync::Mutex::default(),
             team_uploads: crate::team_uploads::TeamUploads::default(),
             generation,
@@ -192,7 +194,7 @@ impl Coordinator {
         peer_services::offer(&shared, permits);
         tokio::spawn(accept_connections(shared.clone(), endpoint.clone()));
         shared.spawn(collect_garbage(shared.clone()));
-        shared.spawn(crate::tasks::dispatch::run(shared.clone()));
+        shared.spawn(crate::tasks::supervisor::run(shared.clone()));
         shared.spawn(raft_membership::promote_learners(Arc::downgrade(&shared)));
         tracing::info!(address, "listening");
         Ok(Handle {

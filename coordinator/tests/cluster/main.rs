@@ -24,6 +24,7 @@ mod retests;
 mod simulator;
 mod simulator_faults;
 mod simulator_fleet;
+mod simulator_tasks;
 mod simulator_weights;
 mod toy;
 mod toy_groups;

@@ -338,6 +338,7 @@ impl Simulation {
             }
             Effect::Record(_)
             | Effect::Opened { .. }
+            | Effect::Task { .. }
             | Effect::Resume { .. }
             | Effect::Forgotten { .. } => {}
             Effect::Notify { .. } | Effect::Ack { .. } | Effect::Revoke { .. } => {}

@@ -31,14 +31,14 @@ pub enum GroupWork {
 }
 
 impl GroupWork {
-    /// Converts a kind on the wire. Returns `None` for one that only stored records have.
+    /// Converts a kind on the wire. Returns `None` for one that is no group's.
     #[must_use]
     pub const fn from_kind(kind: WorkKind) -> Option<Self> {
         match kind {
             WorkKind::Forward => Some(Self::Forward),
             WorkKind::Commit => Some(Self::Commit),
             WorkKind::Prove => Some(Self::Prove),
-            WorkKind::Open | WorkKind::Joint => None,
+            WorkKind::Open | WorkKind::Joint | WorkKind::Task => None,
         }
     }
 }

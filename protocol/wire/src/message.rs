@@ -55,6 +55,9 @@ pub enum WorkKind {
     Open = 3,
     /// Occurs only in the records of stored jobs, where its time counts as that of `Open`.
     Joint = 4,
+    /// Runs a step of compressing or registering. Only the scheduler uses this kind: a node gets such an
+    /// item on the task service, and the log has its result in another kind of entry.
+    Task = 5,
 }
 
 impl WorkKind {
@@ -92,6 +95,7 @@ impl WorkKind {
             Self::Prove => "prove",
             Self::Open => "open",
             Self::Joint => "joint",
+            Self::Task => "task",
         }
     }
 }

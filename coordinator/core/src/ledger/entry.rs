@@ -12,7 +12,8 @@ use zeroize::Zeroizing;
 
 use super::Document;
 use super::bytes::{Reader, Writer};
-use crate::fact::CostEstimates;
+use super::runs;
+use crate::fact::{CostEstimates, RunChange};
 use crate::types::{JobId, Needs, Work};
 
 /// Version of the encoding.
@@ -166,6 +167,15 @@ pub enum Entry {
         /// The current estimates.
         learned: CostEstimates,
     },
+    /// The stored work of a job of tasks has changed.
+    Run {
+        /// The job's id.
+        job: JobId,
+        /// The change.
+        change: RunChange,
+        /// Unix time in seconds, by the proposer's clock.
+        unix_s: u64,
+    },
     /// A document, such as the certificate authority or the list of members, was replaced as a
     /// whole.
     Document {
@@ -192,6 +202,7 @@ const LEARNED: u8 = 12;
 const BOUND: u8 = 13;
 /// The tag of an entry of records, which needs log format 2. The module `records` decodes it, not [`Entry`].
 pub(super) const RECORDS: u8 = 14;
+const RUN: u8 = 15;
 /// Maximum number of work items of a model: one per segment and kind of work.
 const MAX_ITEMS: usize = MAX_SEGMENTS as usize * WorkKind::EVERY.len();
 
@@ -308,6 +319,16 @@ impl Entry {
                 writer.raw(model);
                 write_estimates(&mut writer, estimates);
             }
+            Self::Run {
+                job,
+                change,
+                unix_s,
+            } => {
+                writer.u8(RUN);
+                writer.raw(&job.0);
+                runs::write_change(&mut writer, change);
+                writer.u64(*unix_s);
+            }
             Self::Document {
                 which: document,
                 bytes,
@@ -403,6 +424,11 @@ impl Entry {
             LEARNED => Self::Learned {
                 model: reader.array()?,
                 learned: read_estimates(&mut reader)?,
+            },
+            RUN => Self::Run {
+                job: JobId(reader.array()?),
+                change: runs::read_change(&mut reader)?,
+                unix_s: reader.u64()?,
             },
             DOCUMENT => {
                 let document = document_from_code(reader.u8()?)?;

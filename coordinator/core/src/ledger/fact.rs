@@ -95,6 +95,11 @@ impl Entry {
                 trial_us,
                 memory_bytes,
             },
+            Fact::Run { job, change } => Self::Run {
+                job,
+                change,
+                unix_s,
+            },
             Fact::Learned { model, learned } => Self::Learned { model, learned },
         })
     }

@@ -12,6 +12,7 @@ mod entry;
 mod fact;
 mod records;
 mod roster;
+mod runs;
 
 #[cfg(test)]
 mod tests;
@@ -33,6 +34,7 @@ pub(crate) use entry::MAX_USAGE_NODES;
 pub use entry::{AcceptedResult, Entry, MAX_SEGMENTS, ProofUsage, SecretBytes};
 pub use records::{MAX_RECORDS, RecordChanges, encode_records};
 pub use roster::{MAX_KNOWN, Roster};
+pub use runs::Run;
 
 /// Maximum number of ended jobs retained. The leader drops them much earlier, so this only limits a
 /// faulty leader.
@@ -134,6 +136,7 @@ pub struct Ledger {
     /// The only challenge allowed for each ticket (the id of a permit to prove with hidden
     /// weights).
     pub(crate) tickets: TicketChallenges,
+    runs: BTreeMap<JobId, Run>,
     records: BTreeMap<String, Vec<u8>>,
 }
 
@@ -152,6 +155,12 @@ impl Ledger {
     #[must_use]
     pub fn open(&self, job: JobId) -> Option<&OpenJob> {
         self.open_jobs.get(&job)
+    }
+
+    /// Returns the stored work of the jobs that compress or register.
+    #[must_use]
+    pub const fn runs(&self) -> &BTreeMap<JobId, Run> {
+        &self.runs
     }
 
     /// Returns the records by key.
@@ -329,6 +338,11 @@ impl Ledger {
                     self.quarantined.drain(..excess);
                 }
             }
+            Entry::Run {
+                job,
+                change,
+                unix_s,
+            } => runs::apply(&mut self.runs, job, change, unix_s),
             Entry::Forgotten { job } => {
                 self.ended_jobs.remove(&job);
             }
@@ -484,6 +498,13 @@ impl Ledger {
                         extra: challenge,
                     }),
             );
+        }
+        for (job, run) in &self.runs {
+            entries.extend(run.changes().map(|change| Entry::Run {
+                job: *job,
+                change,
+                unix_s: run.updated_unix_s,
+            }));
         }
         entries.extend(self.tickets.all().map(|(ticket, challenge)| Entry::Bound {
             ticket,

@@ -3,9 +3,13 @@
 
 use obelysk_net::engine::WorkKind;
 use obelysk_net::identity::Id;
+use obelysk_net::service::task_jobs::Spent;
+use obelysk_net::service::tasks::TaskResult;
 use obelysk_wire::MAX_TEXT_BYTES;
 
 use super::*;
+use crate::fact::RunChange;
+use crate::task_messages::TaskRecord;
 use crate::types::{Needs, NodeId};
 
 const JOB_A: JobId = JobId([0xaa; 32]);
@@ -62,6 +66,24 @@ fn samples() -> Vec<(&'static str, Entry)> {
         quartiles: vec![(WorkKind::Open, 21)],
     };
     let bytes = SecretBytes(Zeroizing::new(b"document".to_vec()));
+    let run_entry = |change| Entry::Run {
+        job: JOB_A,
+        change,
+        unix_s: 1_800_000_003,
+    };
+    let record = TaskRecord {
+        result: TaskResult {
+            task: Id([23; 32]),
+            node: Id([24; 32]),
+            name: "node".to_owned(),
+            outputs: vec![blob(25).into()],
+            first_node: Some(Id([26; 32])),
+        },
+        spent: Spent {
+            cpu_us: 27,
+            gpu_us: 28,
+        },
+    };
     vec![
         ("JobOpened", opened_entry(JOB_A, 3)),
         ("Accepted", accepted_entry(JOB_A, work, 0xcc)),
@@ -136,7 +158,53 @@ fn samples() -> Vec<(&'static str, Entry)> {
                 extra: blob(5),
             },
         ),
+        (
+            "RunOpened",
+            run_entry(RunChange::Opened {
+                name: "tiny".to_owned(),
+                source: "hf:org/tiny".to_owned(),
+                files: vec![blob(22)],
+            }),
+        ),
+        ("RunDone", run_entry(RunChange::Done(record))),
+        (
+            "RunRetracted",
+            run_entry(RunChange::Retracted {
+                task: Id([23; 32]),
+                node: Id([24; 32]),
+            }),
+        ),
+        ("RunFinished", run_entry(RunChange::Finished(blob(29)))),
+        ("RunForgotten", run_entry(RunChange::Forgotten)),
     ]
+}
+
+#[test]
+fn a_run_retains_its_blobs_and_its_cost_until_they_are_dropped() {
+    let entries = samples().into_iter().map(|(_, entry)| entry);
+    let entries: Vec<Entry> = entries
+        .filter(|entry| matches!(entry, Entry::Run { .. }))
+        .collect();
+    let expected = [
+        (0, vec![22]),
+        (27, vec![25, 22]),
+        (0, vec![22]),
+        (0, vec![29]),
+    ];
+    for (count, (cpu_us, blobs)) in (1..).zip(expected) {
+        let ledger = ledger_from(&entries[..count]);
+        let run = &ledger.runs()[&JOB_A];
+        assert_eq!(run.spent().cpu_us, cpu_us);
+        assert!(run.blobs().eq(blobs.into_iter().map(blob)), "{count}");
+        let mut restored = Ledger::default();
+        restored.restore(&ledger.snapshot()).unwrap();
+        assert_eq!(restored, ledger);
+    }
+    assert!(ledger_from(&entries).runs().is_empty());
+    assert!(
+        ledger_from(&entries[1..2]).runs().is_empty(),
+        "a late result opens no run"
+    );
 }
 
 fn golden_lines() -> String {

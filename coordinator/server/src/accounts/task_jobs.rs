@@ -1,4 +1,4 @@
-//! Keeps the records of jobs that compress or register. The ledger's own entries can describe only proofs.
+//! Keeps the records of jobs that compress or register: their owners, states and bills.
 
 use std::collections::{BTreeMap, BTreeSet};
 

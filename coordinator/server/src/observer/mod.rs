@@ -361,6 +361,7 @@ impl Observer {
             Effect::Record(_)
             | Effect::Resume { .. }
             | Effect::Opened { .. }
+            | Effect::Task { .. }
             | Effect::Forgotten { .. }
             | Effect::Ack { .. }
             | Effect::DeriveChallenge { .. }

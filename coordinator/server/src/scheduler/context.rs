@@ -14,6 +14,7 @@ use crate::peer_checks::PeerChecks;
 use crate::records::Records;
 use crate::state::CoordinatorState;
 use crate::store::Store;
+use crate::tasks::state::Tasks;
 use crate::write_health::HandoverLimiter;
 
 /// Everything needed to build a scheduler.
@@ -22,6 +23,7 @@ pub(crate) struct SchedulerContext {
     pub(crate) policy: Policy,
     pub(crate) accounts: Arc<Accounts>,
     pub(crate) records: Arc<Records>,
+    pub(crate) tasks: Arc<Tasks>,
     pub(crate) store: Store,
     /// Verifies the results that nodes deliver.
     pub(crate) checker: Arc<dyn Checker>,

@@ -202,6 +202,11 @@ impl Scheduler {
                     .flatten()
                     .for_each(|watcher| watcher.notify(&event, &node_name));
             }
+            Effect::Task {
+                job,
+                opening,
+                effect,
+            } => self.execute_task_effect(job, opening, effect),
             Effect::Opened { job } => self.confirm_opened(job),
             Effect::Publish { job, .. } | Effect::FailJob { job, .. }
                 if self.ledger.lock().ended(job).is_some() =>

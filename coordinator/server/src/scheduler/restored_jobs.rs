@@ -12,7 +12,9 @@ impl Scheduler {
     /// never submitted again.
     pub(super) fn examine_restored_models(&mut self) {
         for model in std::mem::take(&mut self.restored_models) {
-            if self.checker.lacks(&model) {
+            let is_lacking = self.checker.lacks(&model);
+            self.state.set_awaits_model(model, is_lacking);
+            if is_lacking {
                 self.restored_models.insert(model);
             } else if self.groups_of(&model).is_some() {
                 self.examine_restored_jobs(model);

@@ -62,7 +62,7 @@ pub(super) struct Assessment {
 }
 
 impl Assessment {
-    /// Returns whether `obelysk autoscale` did not start this node.
+    /// Returns whether `obelysk cluster autoscale` did not start this node.
     pub(super) fn is_permanent(&self, node: &Node) -> bool {
         !node.name.starts_with(&self.machine_prefix)
     }
@@ -106,7 +106,7 @@ impl Assessment {
 
     fn stage_obstacle(&self, node: &Node, model: Id<32>) -> Option<Obstacle> {
         if !node.offer.has_stages && node.connected_for >= ANNOUNCEMENT_TIME {
-            return Some(Obstacle::ReleaseTooOld);
+            return Some(Obstacle::NoStages);
         }
         self.stage_obstacles.get(&(node.key, model)).cloned()
     }

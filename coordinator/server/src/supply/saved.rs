@@ -28,7 +28,7 @@ pub(super) struct SavedDemand {
     pub(super) desired_nodes: u32,
     /// The mean cores of the last capable nodes, or 0 if there were none yet.
     pub(super) cores: u32,
-    /// Number of capable nodes that `obelysk autoscale` did not start.
+    /// Number of capable nodes that `obelysk cluster autoscale` did not start.
     pub(super) permanent_nodes: u32,
     pub(super) workloads: Vec<Workload>,
 }

@@ -20,7 +20,7 @@ use super::inventory::{Inventory, SupplyCommand};
 use super::saved::{KEY, LocalModels, SavedCosts, SavedDemand};
 use super::state::PUSH_GRACE;
 use super::workload::Workload;
-use crate::commands::{Command, SchedulerGate, ask};
+use crate::commands::{Command, SchedulerGate, TaskCommand, ask};
 use crate::generation;
 use crate::limits::MAX_NODES;
 use crate::replies::clip;
@@ -117,11 +117,15 @@ impl Leader {
         let Some(mut inventory) = ask(&self.commands, command).await else {
             return;
         };
+        let target_ms = shared.config.scale_target_s.saturating_mul(1000);
+        let command = |reply| Command::Task(TaskCommand::GetNodesNeeded { target_ms, reply });
+        let Some(registering_nodes) = ask(&self.commands, command).await else {
+            return;
+        };
         let other = OtherWork {
             generated_models: shared.supply.take_generated_models(),
             generating_nodes: shared.observer.take_generating_nodes(),
-            registering_nodes: (shared.tasks)
-                .nodes_needed(Duration::from_secs(shared.config.scale_target_s)),
+            registering_nodes,
         };
         let jobs = inventory.view.jobs.iter();
         let wanted: BTreeSet<Id<32>> = jobs

@@ -2,10 +2,10 @@
 //! every result before a later step uses it.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use obelysk_coordinator_blobs::BlobError;
-use obelysk_coordinator_core::JobId;
+use obelysk_coordinator_core::{JobId, RunChange, TaskCheck, TaskRequest, TaskSettings};
 use obelysk_coordinator_identity::AdmissionError;
 use obelysk_net::identity::Id;
 use obelysk_net::service::jobs::{JobKind, JobState};
@@ -17,7 +17,6 @@ use obelysk_wire::BlobRef;
 use tokio::sync::SemaphorePermit;
 
 use super::error::RequestError;
-use super::graph::{Graph, Judging};
 use super::runs::{self, JOB_RUN_PREFIX};
 use super::{jobs, store};
 use crate::accounts::{JobEnd, MODEL_NOT_ALLOWED, Owner, TaskJob};
@@ -101,7 +100,7 @@ pub(super) async fn open(
         check_model(shared, caller, &plan).await?;
     }
     shared.blobs.put(Arc::unwrap_or_clone(spec)).await?;
-    let run = runs::open(shared, &job.run, None, &[blob.into()]).await?;
+    let run = runs::open(shared, &job, None, &[blob.into()]).await?;
     job.spec = Some(blob.into());
     job.status.kind = if plan.is_wrap {
         JobKind::Wrap
@@ -162,40 +161,37 @@ pub(super) async fn direct(
         shared.blobs.touch(shared.blobs.put(input).await?).await;
     }
     drop(planning);
-    let stored = store::reusable(shared, runs::get(shared, &job.run).await?.results).await?;
-    let timeout = Duration::from_millis(shared.config.wait_deadline_ms);
-    let mut graph = Graph::new(
-        job.id(),
-        job.owner,
-        Judging::Check,
-        plan.needs,
-        timeout,
-        stored,
-    );
-    if !graph.set_steps(plan.steps) {
-        return Err(internal_error());
-    }
-    let running = shared.tasks.start(&job.run, graph);
+    let stored = store::reusable(shared, runs::get(shared, job.id()).await?).await?;
+    let settings = TaskSettings {
+        check: TaskCheck::Verify,
+        needs: plan.needs,
+        timeout_ms: shared.config.wait_deadline_ms,
+        has_several_machines: false,
+    };
+    let opening = jobs::schedule(shared, job.id(), settings, stored).await?;
     if !jobs::is_open(shared, job) {
         return Ok(());
     }
+    opening.set_steps(plan.steps).await?;
+
     let outputs = loop {
-        let (next, outcome) = {
-            let graph = running.graph.lock();
-            (graph.next_check(), graph.outcome().cloned())
-        };
+        let next = opening.news().unverified.pop_front();
+        let outcome = opening.news().outcome.clone();
         match (outcome, next) {
-            _ if !running.is_running() => return Ok(()),
+            _ if !opening.is_current() => return Ok(()),
             (Some(Outcome::Done { outputs, .. }), _) => break outputs,
             (Some(Outcome::Refused(reason) | Outcome::Failed(reason)), _) => {
                 return Err(RequestError::Job(reason));
             }
-            (None, Some((step, stored))) => {
-                let is_valid =
-                    verify(shared, plan.check.clone(), step, &stored.result.outputs).await?;
-                (running.graph.lock()).finish_check(step, stored, is_valid, Instant::now());
-                shared.tasks.changed.send_replace(());
-                tokio::time::sleep(POLL_INTERVAL).await;
+            (None, Some((step, result))) => {
+                let is_valid = verify(shared, plan.check.clone(), step, &result.outputs).await?;
+                opening
+                    .send(TaskRequest::Verified {
+                        step,
+                        result,
+                        is_valid,
+                    })
+                    .await?;
             }
             (None, None) => tokio::time::sleep(POLL_INTERVAL).await,
         }
@@ -205,7 +201,7 @@ pub(super) async fn direct(
     let result: Blob = (shared.blobs.put(plan.check.result(last.to_vec())).await?).into();
     // The run must retain the result before the job names it, and its specification until then.
     let files: Vec<Blob> = job.spec.into_iter().chain([result]).collect();
-    runs::open(shared, &job.run, None, &files).await?;
+    runs::open(shared, job, None, &files).await?;
     jobs::end(shared, job.id(), JobEnd::Compressed(result)).await?;
     if shared
         .accounts
@@ -213,7 +209,7 @@ pub(super) async fn direct(
         .and_then(|job| job.result())
         == Some(result)
     {
-        runs::trim(shared, &job.run, result).await?;
+        runs::change(shared, job.id(), RunChange::Finished(result.into())).await?;
     }
     Ok(())
 }

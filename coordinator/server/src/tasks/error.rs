@@ -1,5 +1,4 @@
-//! The errors of the jobs that register or compress. A run is the work of one such job, and the journal
-//! persists its results.
+//! The errors of the jobs that register or compress.
 
 use obelysk_coordinator_blobs::BlobError;
 use obelysk_coordinator_consensus::ProposeError;
@@ -30,25 +29,12 @@ pub(super) enum RequestError {
     TooManyFiles,
     #[error("the coordinator is stopping or no longer leads; try again when one is running")]
     Stopping,
-    #[error(transparent)]
-    Journal(#[from] JournalError),
+    #[error("{limit} registrations are unfinished ({}), which is the limit; finish one, or use its name for this one", names.join(", "))]
+    TooManyRegistrations { limit: usize, names: Vec<String> },
     #[error(transparent)]
     Blobs(#[from] BlobError),
     #[error(transparent)]
     Publish(#[from] PublishError),
-    #[error(transparent)]
-    Encode(#[from] serde_json::Error),
-}
-
-/// The reason why the journal was not updated.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum JournalError {
-    #[error("{limit} registrations are unfinished ({}), which is the limit; finish one, or use its name for this one", names.join(", "))]
-    TooManyRuns { limit: usize, names: Vec<String> },
-    #[error(transparent)]
-    Blobs(#[from] BlobError),
-    #[error(transparent)]
-    Commit(#[from] PublishError),
     #[error(transparent)]
     Encode(#[from] serde_json::Error),
 }
@@ -64,6 +50,4 @@ pub(super) enum ResultError {
     OutputsMissing,
     #[error(transparent)]
     Blobs(#[from] BlobError),
-    #[error("the coordinator cannot store the node's result: {0}")]
-    Journal(#[from] JournalError),
 }

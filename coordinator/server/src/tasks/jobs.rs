@@ -1,18 +1,20 @@
 //! Ends, cancels and describes the jobs that compress or register.
 
-use obelysk_coordinator_core::JobId;
+use obelysk_coordinator_core::{JobId, TaskSettings};
 use obelysk_net::service::jobs::{JobState, JobStatus};
+use obelysk_net::service::tasks::TaskResult;
 use obelysk_wire::MAX_TEXT_BYTES;
 
 use super::error::RequestError;
 use super::runs;
+use super::state::OpeningGuard;
 use crate::accounts::{JobEnd, TaskJob};
 use crate::config::CoordinatorError;
 use crate::observer::{DONE, Entry, FAILED};
 use crate::replies::clip;
 use crate::shared::Shared;
 
-/// Logs that a job was opened, and lets the dispatcher find it.
+/// Logs that a job was opened, and lets the supervisor find it.
 pub(super) async fn announce(shared: &Shared, job: &TaskJob) -> Result<(), RequestError> {
     shared.records.commit().await?;
     let entry = Entry {
@@ -21,8 +23,20 @@ pub(super) async fn announce(shared: &Shared, job: &TaskJob) -> Result<(), Reque
         ..Entry::default()
     };
     shared.observer.on_task_event(job.id(), entry);
-    shared.tasks.changed.send_replace(());
+    shared.tasks.accepted.notify_one();
     Ok(())
+}
+
+/// Opens a job in this term's scheduler, with the stored results that it may reuse.
+pub(super) async fn schedule(
+    shared: &Shared,
+    id: JobId,
+    settings: TaskSettings,
+    results: Vec<TaskResult>,
+) -> Result<OpeningGuard<'_>, RequestError> {
+    let commands = shared.scheduler_queue().await;
+    let commands = commands.map_err(|_| RequestError::Stopping)?;
+    shared.tasks.open(commands, id, settings, results).await
 }
 
 /// Ends a job if it is in progress, and returns once that is committed.
@@ -31,19 +45,22 @@ pub(super) async fn end(shared: &Shared, id: JobId, end: JobEnd) -> Result<(), R
         return Ok(());
     };
     // An earlier leader may have stored a result without billing it.
-    let spent = runs::get(shared, &job.run).await?.spent();
+    let spent = runs::get(shared, id).await?.spent();
     shared.accounts.bill_task_job(id, spent);
     // A further attempt brings its specification again.
     if matches!(end, JobEnd::Failed(_) | JobEnd::Cancelled)
         && job.spec.is_some()
         && is_open(shared, &job)
     {
-        runs::open(shared, &job.run, None, &[]).await?;
+        runs::open(shared, &job, None, &[]).await?;
     }
-    let graph = shared.tasks.graph(&job.run);
-    let counts = graph.map(|graph| graph.lock().counts());
+    let progress = shared.tasks.opening(id).map(|it| it.news().progress);
+    let counts = progress.map(|it| (it.steps, it.decided));
     if let Some(ended) = shared.accounts.end_task_job(id, end, counts) {
-        shared.tasks.graphs().remove(&job.run);
+        let opening = shared.tasks.openings().remove(&id);
+        if let Some(opening) = opening {
+            opening.close();
+        }
         shared.tasks.runners().remove(&id);
         let entry = Entry {
             event: if ended.status.state == JobState::Done {
@@ -58,7 +75,6 @@ pub(super) async fn end(shared: &Shared, id: JobId, end: JobEnd) -> Result<(), R
         shared.observer.on_task_event(id, entry);
     }
     shared.records.commit().await?;
-    shared.tasks.changed.send_replace(());
     Ok(())
 }
 
@@ -69,7 +85,7 @@ pub(crate) async fn cancel(shared: &Shared, id: JobId) -> Result<(), Coordinator
 }
 
 /// Returns whether this attempt at a job is still in progress. A cancellation ends the record before it removes
-/// the graph, so one that is started needs this check afterwards.
+/// the opening, so one that is opened needs this check afterwards.
 pub(super) fn is_open(shared: &Shared, job: &TaskJob) -> bool {
     let current = shared.accounts.task_job(job.id());
     current.is_some_and(|it| it.attempt == job.attempt && !it.status.state.has_ended())
@@ -89,16 +105,16 @@ pub(super) fn require_alive(shared: &Shared, id: JobId) -> Result<(), RequestErr
 pub(crate) fn status(shared: &Shared, job: TaskJob) -> JobStatus {
     let mut status = job.status;
     if !status.state.has_ended() {
-        let graph = shared.tasks.graph(&job.run);
-        let graph = graph.as_ref().map(|graph| graph.lock());
-        let is_followed = shared.job_waiters.has(&JobId(status.id.0));
-        status.state = match graph.as_ref().map_or(!is_followed, |it| it.is_stuck()) {
+        let id = JobId(status.id.0);
+        let progress = shared.tasks.opening(id).map(|it| it.news().progress);
+        let is_followed = shared.job_waiters.has(&id);
+        status.state = match progress.map_or(!is_followed, |it| it.is_waiting) {
             true => JobState::Waiting,
             false => JobState::Running,
         };
-        let (steps, decided) = graph.map(|graph| graph.counts()).unwrap_or_default();
-        status.groups = steps.max(1) as u32;
-        status.accepted.fill(decided as u32);
+        let progress = progress.unwrap_or_default();
+        status.groups = progress.steps.max(1) as u32;
+        status.accepted.fill(progress.decided as u32);
     }
     let published_name = || shared.models.names().remove(&status.model.0);
     status.model_name = status.model_name.clone().or_else(published_name);

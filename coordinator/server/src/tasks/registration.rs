@@ -1,9 +1,9 @@
 //! Opens the jobs that register a model, and runs detached ones on the leader.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use obelysk_coordinator_core::JobId;
+use obelysk_coordinator_core::ledger::Run;
+use obelysk_coordinator_core::{TaskCheck, TaskSettings};
 use obelysk_net::identity::Id;
 use obelysk_net::service::catalog::is_valid_name;
 use obelysk_net::service::jobs::JobKind;
@@ -12,9 +12,8 @@ use obelysk_net::service::tasks::Blob;
 use obelysk_wire::MAX_TEXT_BYTES;
 
 use super::error::RequestError;
-use super::graph::{Graph, Judging};
-use super::journal::Run;
-use super::state::RunningGraph;
+use super::ids::registration_id;
+use super::state::OpeningGuard;
 use super::{jobs, runs, store};
 use crate::accounts::{Owner, TaskJob};
 use crate::replies::clip;
@@ -22,14 +21,6 @@ use crate::shared::Shared;
 
 /// Maximum size of a detached registration's options.
 const MAX_OPTIONS_BYTES: usize = 16 << 10;
-
-/// Returns the id of the job that registers a model under this name.
-pub(super) fn job_id(name: &str) -> JobId {
-    JobId(blake3::derive_key(
-        "obelysk registration job",
-        name.as_bytes(),
-    ))
-}
 
 /// Opens a name's job unless it is in progress. Returns its run's earlier state, and whether it was. With
 /// `spec`, the leader runs it.
@@ -42,7 +33,7 @@ pub(super) async fn open_job(
     if !is_valid_name(name) {
         return Err(RequestError::InvalidName);
     }
-    let open = shared.accounts.task_job(job_id(name));
+    let open = shared.accounts.task_job(registration_id(name));
     let open = open.filter(|job| !job.status.state.has_ended());
     if let Some(job) = open
         .as_ref()
@@ -54,7 +45,7 @@ pub(super) async fn open_job(
             job.status.id.to_string()
         )));
     }
-    let mut job = TaskJob::new(job_id(name), Owner::Administrator, name.to_owned());
+    let mut job = TaskJob::new(registration_id(name), Owner::Administrator, name.to_owned());
     job.status.kind = JobKind::Register;
     job.status.model_name = Some(name.to_owned());
     job.is_detached = spec.is_some();
@@ -62,7 +53,7 @@ pub(super) async fn open_job(
     if open.is_none() {
         shared.accounts.admit_task_job(&job)?;
     }
-    let run = runs::open(shared, name, source, spec.as_slice()).await?;
+    let run = runs::open(shared, &job, source, spec.as_slice()).await?;
     if open.as_ref().is_none_or(|open| open.spec != spec) {
         shared.accounts.open_task_job(job.clone(), run.spent());
         jobs::announce(shared, &job).await?;
@@ -74,8 +65,8 @@ pub(super) async fn open_job(
 pub(super) async fn open(
     shared: &Shared,
     request: Registration,
-) -> Result<(Accepted, RunningGraph<'_>), RequestError> {
-    let (id, name) = (job_id(&request.name), &request.name);
+) -> Result<(Accepted, OpeningGuard<'_>), RequestError> {
+    let (id, name) = (registration_id(&request.name), &request.name);
     let job = shared.accounts.task_job(id);
     if request.is_repeat {
         jobs::require_alive(shared, id)?;
@@ -95,9 +86,9 @@ pub(super) async fn open(
         true => (Run::default(), true),
         false => open_job(shared, name, Some(&source), spec).await?,
     };
-    let earlier_source = (!run.results.is_empty()).then_some(run.source);
-    let stored = store::reusable(shared, run.results).await?;
-    let outputs = stored.iter().flat_map(|it| &it.result.outputs);
+    let earlier_source = (!run.results.is_empty()).then(|| run.source.clone());
+    let stored = store::reusable(shared, run).await?;
+    let outputs = stored.iter().flat_map(|it| &it.outputs);
     let outputs: std::collections::BTreeSet<&Blob> = outputs.collect();
     let accepted = Accepted {
         job: Id(id.0),
@@ -108,23 +99,16 @@ pub(super) async fn open(
             .map(|it| it.length)
             .fold(0, u64::saturating_add),
     };
-    let judging = Judging::Vote(request.replicas.clamp(1, 2));
-    let timeout = Duration::from_millis(request.timeout_ms);
-    let mut graph = Graph::new(
-        id,
-        Owner::Administrator,
-        judging,
-        request.needs,
-        timeout,
-        stored,
-    );
-    if request.has_several_machines {
-        graph.votes.require_several_machines();
-    }
-    let running = shared.tasks.start(name, graph);
+    let settings = TaskSettings {
+        check: TaskCheck::Vote(request.replicas),
+        needs: request.needs,
+        timeout_ms: request.timeout_ms,
+        has_several_machines: request.has_several_machines,
+    };
+    let opening = jobs::schedule(shared, id, settings, stored).await?;
     // The job may have been cancelled since it was opened.
     jobs::require_alive(shared, id)?;
-    Ok((accepted, running))
+    Ok((accepted, opening))
 }
 
 /// Opens a registration that the leader runs.
@@ -140,7 +124,7 @@ pub(super) async fn detach(
     let spec = shared.blobs.put(spec).await?.into();
     let (_, is_joined) = open_job(shared, name, None, Some(spec)).await?;
     Ok(Accepted {
-        job: Id(job_id(name).0),
+        job: Id(registration_id(name).0),
         is_joined,
         earlier_source: None,
         stored_bytes: 0,

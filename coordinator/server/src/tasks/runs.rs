@@ -1,173 +1,136 @@
-//! Opens, extends and removes the runs in the journal.
+//! Opens and removes the runs in the ledger. The scheduler adds their results.
 
-use std::collections::BTreeMap;
-
+use obelysk_coordinator_core::ledger::{Entry, Run};
+use obelysk_coordinator_core::{JobId, RunChange};
 use obelysk_net::identity::unix_now;
-use obelysk_net::service::task_jobs::Spent;
-use obelysk_net::service::tasks::{Blob, TaskResult};
+use obelysk_net::service::tasks::Blob;
+use tokio::sync::MutexGuard;
 
-use super::error::JournalError;
-use super::journal::{Journal, Run, StoredResult};
+use super::error::RequestError;
+use super::stored;
+use crate::accounts::TaskJob;
 use crate::shared::Shared;
-
-/// A run that has no result after a day is dropped.
-const MAX_EMPTY_S: u64 = 24 * 3600;
-/// Time in which a run that was opened gets its job, if it ever does.
-const OPENING_TIME_S: u64 = 300;
 
 /// The prefix of a compression's run, which no model's name can have.
 pub(super) const JOB_RUN_PREFIX: &str = "job:";
-
+/// A run that has not been resumed for two weeks is dropped, and its outputs are garbage-collected.
+const MAX_IDLE_S: u64 = 14 * 24 * 3600;
+/// The same for one without results, so that attempts that were refused do not count towards the limit for long.
+const MAX_EMPTY_S: u64 = 24 * 3600;
+/// Time in which a run that was opened gets its job, if it ever does.
+const OPENING_TIME_S: u64 = 300;
 /// Maximum number of unfinished registrations. Each may hold a model's worth of blobs.
-const MAX_RUNS: usize = 16;
+const MAX_REGISTRATIONS: usize = 16;
 
-/// Maximum number of results in a run: three tasks for each of 2,000 segments, each done twice,
-/// plus a margin for retries.
-const MAX_RESULTS: usize = 1 << 14;
+/// Locks the runs, once any stored journal is among them.
+async fn lock(shared: &Shared) -> Result<MutexGuard<'_, ()>, RequestError> {
+    let guard = shared.tasks.runs_lock.lock().await;
+    if let Some(journal) = shared.models.task_journal() {
+        let entries = stored::read_entries(&shared.blobs, journal).await?;
+        shared.records.propose(&entries).await?;
+        // A leader that stops before this has changed no run, so the next can repeat the entries.
+        shared.models.forget_task_journal().await?;
+    }
+    Ok(guard)
+}
 
-async fn read(shared: &Shared) -> Result<Journal, JournalError> {
-    Ok(match shared.models.task_journal() {
-        Some(blob) => Journal::from_read(shared.blobs.get(blob).await)?,
-        None => Journal::decode(&[], 0),
-    })
+/// Changes a run, and returns when that is durable.
+async fn commit(shared: &Shared, job: JobId, change: RunChange) -> Result<(), RequestError> {
+    let unix_s = unix_now();
+    Ok(shared
+        .records
+        .propose(&[Entry::Run {
+            job,
+            change,
+            unix_s,
+        }])
+        .await?)
+}
+
+fn read(shared: &Shared, job: JobId) -> Run {
+    shared
+        .ledger
+        .lock()
+        .runs()
+        .get(&job)
+        .cloned()
+        .unwrap_or_default()
+}
+
+fn is_registration(name: &str) -> bool {
+    !name.starts_with(JOB_RUN_PREFIX)
 }
 
 /// Returns a run, which is empty if it does not exist.
-pub(super) async fn get(shared: &Shared, name: &str) -> Result<Run, JournalError> {
-    Ok(read(shared).await?.runs.remove(name).unwrap_or_default())
+pub(super) async fn get(shared: &Shared, job: JobId) -> Result<Run, RequestError> {
+    let _guard = lock(shared).await?;
+    Ok(read(shared, job))
 }
 
-/// Changes the runs, and returns when the change is durable.
-async fn update<T>(
-    shared: &Shared,
-    change: impl FnOnce(&mut BTreeMap<String, Run>) -> Result<T, JournalError>,
-) -> Result<T, JournalError> {
-    let _guard = shared.tasks.journal_lock.lock().await;
-    let mut journal = read(shared).await?;
-    let before = journal.runs.clone();
-    let value = change(&mut journal.runs)?;
-    if journal.runs == before {
-        return Ok(value);
-    }
-    let mut blob = None;
-    if !journal.runs.is_empty() {
-        let bytes = serde_json::to_vec(&journal)?;
-        blob = Some(shared.blobs.put(bytes).await?);
-    }
-    shared.models.set_task_journal(blob).await?;
-    Ok(value)
-}
-
-/// Begins or resumes a run, and returns its previous state. It retains `files` from now on.
+/// Begins or resumes a job's run, and returns its previous state. It retains `files` from now on.
 pub(super) async fn open(
     shared: &Shared,
-    name: &str,
+    job: &TaskJob,
     source: Option<&str>,
     files: &[Blob],
-) -> Result<Run, JournalError> {
-    update(shared, |runs| {
-        // Attempts that were refused before their first task must not count towards the limit for
-        // long.
-        runs.retain(|_, run| {
-            !run.results.is_empty()
-                || !run.files.is_empty()
-                || unix_now().saturating_sub(run.updated_unix_s) < MAX_EMPTY_S
+) -> Result<Run, RequestError> {
+    let _guard = lock(shared).await?;
+    let mut names: Vec<String> = (shared.ledger.lock().runs().values())
+        .filter(|run| is_registration(&run.name))
+        .map(|run| run.name.clone())
+        .collect();
+    if is_registration(&job.run) && names.len() >= MAX_REGISTRATIONS && !names.contains(&job.run) {
+        names.sort_unstable();
+        return Err(RequestError::TooManyRegistrations {
+            limit: MAX_REGISTRATIONS,
+            names,
         });
-        let is_limited = |name: &str| !name.starts_with(JOB_RUN_PREFIX);
-        let names: Vec<String> = runs.keys().filter(|it| is_limited(it)).cloned().collect();
-        if is_limited(name) && names.len() >= MAX_RUNS && !runs.contains_key(name) {
-            return Err(JournalError::TooManyRuns {
-                limit: MAX_RUNS,
-                names,
-            });
-        }
-        let run = runs.entry(name.to_owned()).or_default();
-        let previous_run = run.clone();
-        source.inspect(|source| (*source).clone_into(&mut run.source));
-        run.files = files.to_vec();
-        run.updated_unix_s = unix_now();
-        Ok(previous_run)
-    })
-    .await
-}
-
-/// Stores a result, replacing any that the same node returned for the same task. Returns the cost of the run.
-pub(super) async fn record(
-    shared: &Shared,
-    name: &str,
-    mut result: StoredResult,
-) -> Result<Spent, JournalError> {
-    update(shared, |runs| {
-        // The run was published while a redundant copy of this task was still running.
-        let Some(run) = runs.get_mut(name) else {
-            return Ok(Spent::default());
-        };
-        remove_result(run, &result.result);
-        // A compression needs one result of each task, so a second, for a slow node, is not billed.
-        let is_paid =
-            |it: &StoredResult| it.result.task == result.result.task && it.spent.is_some();
-        if name.starts_with(JOB_RUN_PREFIX) && run.results.iter().any(is_paid) {
-            result.spent = None;
-        }
-        if run.results.len() >= MAX_RESULTS {
-            run.results.remove(0);
-        }
-        run.results.push(result);
-        run.updated_unix_s = unix_now();
-        Ok(run.spent())
-    })
-    .await
-}
-
-fn remove_result(run: &mut Run, removed: &TaskResult) {
-    let key = |result: &TaskResult| (result.task, result.node);
-    run.results.retain(|it| key(&it.result) != key(removed));
-}
-
-/// Removes a wrong result. That lowers the run's cost, so its replacement is free.
-pub(super) async fn retract(
-    shared: &Shared,
-    name: &str,
-    wrong: &TaskResult,
-) -> Result<(), JournalError> {
-    let retract = |runs: &mut BTreeMap<String, Run>| {
-        runs.get_mut(name)
-            .into_iter()
-            .for_each(|run| remove_result(run, wrong));
-        Ok(())
+    }
+    let previous = read(shared, job.id());
+    let change = RunChange::Opened {
+        name: job.run.clone(),
+        source: source.unwrap_or(&previous.source).to_owned(),
+        files: files.iter().map(|file| (*file).into()).collect(),
     };
-    update(shared, retract).await
+    commit(shared, job.id(), change).await?;
+    Ok(previous)
 }
 
-/// Leaves a compression's run with only its result.
-pub(super) async fn trim(shared: &Shared, name: &str, result: Blob) -> Result<(), JournalError> {
-    update(shared, |runs| {
-        if let Some(run) = runs.get_mut(name) {
-            run.results.clear();
-            run.files = vec![result];
-        }
-        Ok(())
-    })
-    .await
-}
-
-/// Removes the runs of compressions whose jobs are forgotten, unless they were opened just now.
-pub(super) async fn forget_others(
+/// Drops a run's results, or the whole run. The next garbage collection deletes their outputs, except for the
+/// files of a published model.
+pub(super) async fn change(
     shared: &Shared,
-    is_retained: impl Fn(&str) -> bool,
-) -> Result<(), JournalError> {
-    update(shared, |runs| {
-        runs.retain(|name, run| {
-            let is_new = unix_now().abs_diff(run.updated_unix_s) < OPENING_TIME_S;
-            !name.starts_with(JOB_RUN_PREFIX) || is_new || is_retained(name)
-        });
-        Ok(())
-    })
-    .await
+    job: JobId,
+    change: RunChange,
+) -> Result<(), RequestError> {
+    let _guard = lock(shared).await?;
+    commit(shared, job, change).await
 }
 
-/// Removes a run. The next garbage collection deletes its outputs, except for the files of a
-/// published model.
-pub(super) async fn forget(shared: &Shared, name: &str) -> Result<(), JournalError> {
-    update(shared, |runs| Ok(runs.remove(name))).await.map(drop)
+/// Removes the runs that were not resumed in time, and those of compressions whose jobs are forgotten.
+pub(super) async fn forget_old(shared: &Shared) -> Result<(), RequestError> {
+    let _guard = lock(shared).await?;
+    let retained = shared.accounts.forget_old_task_jobs();
+    let open = shared.accounts.open_task_jobs();
+    let unix_s = unix_now();
+    let is_old = |(job, run): &(&JobId, &Run)| {
+        let max_idle_s = if !is_registration(&run.name) && !retained.contains(&run.name) {
+            OPENING_TIME_S
+        } else if run.blobs().next().is_none() {
+            MAX_EMPTY_S
+        } else {
+            MAX_IDLE_S
+        };
+        unix_s.saturating_sub(run.updated_unix_s) >= max_idle_s
+            && open.iter().all(|it| it.id() != **job)
+    };
+    let entries: Vec<Entry> = (shared.ledger.lock().runs().iter())
+        .filter(is_old)
+        .map(|(job, _)| Entry::Run {
+            job: *job,
+            change: RunChange::Forgotten,
+            unix_s,
+        })
+        .collect();
+    Ok(shared.records.propose(&entries).await?)
 }

@@ -1,8 +1,9 @@
 //! Serves a client's stream of [`obelysk_net::service::task_jobs`].
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use obelysk_coordinator_core::JobId;
+use obelysk_coordinator_core::{JobId, TaskRequest};
 use obelysk_coordinator_identity::AdmissionError;
 use obelysk_net::error::TransportError;
 use obelysk_net::service::jobs::JobState;
@@ -12,8 +13,8 @@ use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 
 use super::error::RequestError;
-use super::graph::{Cursor, blob_inputs};
-use super::state::{RunningGraph, SharedGraph};
+use super::opening::{Cursor, Opening, blob_inputs};
+use super::state::OpeningGuard;
 use super::{compression, jobs, registration, store};
 use crate::accounts::{JobEnd, Owner, Slot};
 use crate::large_specs::upload_timeout;
@@ -38,10 +39,10 @@ struct Session<'a> {
     shared: &'a Shared,
     job: JobId,
     run_name: String,
-    /// The graph of the registration that this client directs.
-    registration: Option<RunningGraph<'a>>,
-    /// The graph whose news the client has had, and how many of them.
-    seen: Option<(SharedGraph, Cursor)>,
+    /// The registration that this client directs.
+    registration: Option<OpeningGuard<'a>>,
+    /// The opening whose news the client has had, and how many of them.
+    seen: Option<(Arc<Opening>, Cursor)>,
     _waiter: Slot<JobId>,
 }
 
@@ -116,8 +117,8 @@ async fn open(
         Request::Compress(it) => (compression::open(shared, caller, it, payload).await?, None),
         _ if caller != Owner::Administrator => return Err(AdmissionError::NotAdmin.into()),
         Request::Register(it) => {
-            let (accepted, graph) = registration::open(shared, it).await?;
-            (accepted, Some(graph))
+            let (accepted, opening) = registration::open(shared, it).await?;
+            (accepted, Some(opening))
         }
         Request::Detach(name) => (registration::detach(shared, &name, payload).await?, None),
         _ => return Err(RequestError::Unexpected),
@@ -138,20 +139,20 @@ async fn open(
 impl Session<'_> {
     async fn answer(&mut self, request: Request, payload: Vec<u8>) -> Answer {
         let shared = self.shared;
-        if let Some(running) = self.registration.as_ref().filter(|it| !it.is_running()) {
+        if let Some(opening) = self.registration.as_ref().filter(|it| !it.is_current()) {
             jobs::require_alive(shared, self.job)?;
-            if running.graph.lock().is_displaced {
+            if opening.news().is_displaced {
                 let reason = "another command has taken this registration over";
                 return Err(RequestError::Job(reason.to_owned()));
             }
             // The term has ended, and this coordinator leads again.
             return Err(RequestError::Stopping);
         }
-        let graph = match (&request, &self.registration) {
+        let opening = match (&request, &self.registration) {
             (Request::Poll, _) => {
                 return Ok((Response::Done, serde_json::to_vec(&self.poll().await?)?));
             }
-            (_, Some(running)) => &running.graph,
+            (_, Some(opening)) => opening,
             (_, None) => return Err(RequestError::Unexpected),
         };
         match request {
@@ -166,14 +167,15 @@ impl Session<'_> {
                     let first = missing.into_iter().take(MAX_LISTED_BLOBS).collect();
                     return Ok((Response::Missing(first), Vec::new()));
                 }
-                if !graph.lock().set_steps(steps) {
-                    return Err(RequestError::Unexpected);
-                }
+                opening.set_steps(steps).await?;
             }
             Request::SetAccess if payload.len() as u64 > MAX_ACCESS_BYTES => {
                 return Err(RequestError::TooManyFiles);
             }
-            Request::SetAccess => graph.lock().access = Some(payload),
+            Request::SetAccess => {
+                opening.news().access = payload;
+                opening.send(TaskRequest::AccessRenewed).await?;
+            }
             Request::Store(request) => {
                 let stored = store::execute(shared, &self.run_name, self.job, request, payload);
                 return Ok((Response::Done, stored.await?));
@@ -181,29 +183,32 @@ impl Session<'_> {
             Request::Fail(reason) => jobs::end(shared, self.job, JobEnd::Failed(reason)).await?,
             _ => return Err(RequestError::Unexpected),
         }
-        shared.tasks.changed.send_replace(());
         Ok((Response::Done, Vec::new()))
     }
 
     /// Waits briefly for the graph's end, and returns the job's news.
     async fn poll(&mut self) -> Result<Progress, RequestError> {
         let started = Instant::now();
-        let is_going_on = |graph: SharedGraph| graph.lock().outcome().is_none();
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let graph = self.shared.tasks.graph(&self.run_name);
-            if let Some(graph) = &graph
-                && self.seen.as_ref().is_none_or(|(seen, _)| !seen.is(graph))
+            let opening = self.shared.tasks.opening(self.job);
+            if let Some(opening) = &opening
+                && self
+                    .seen
+                    .as_ref()
+                    .is_none_or(|(seen, _)| seen.number != opening.number)
             {
-                self.seen = Some((graph.clone(), Cursor::default()));
+                self.seen = Some((opening.clone(), Cursor::default()));
             }
-            if started.elapsed() > POLL_TIMEOUT || graph.is_some_and(|it| !is_going_on(it)) {
+            if started.elapsed() > POLL_TIMEOUT
+                || opening.is_some_and(|it| it.news().outcome.is_some())
+            {
                 break;
             }
         }
         let seen = self.seen.as_mut();
         let mut progress = seen
-            .map(|(graph, cursor)| graph.lock().progress(cursor))
+            .map(|(opening, cursor)| opening.news().since(cursor))
             .unwrap_or_default();
         if self.registration.is_none() {
             // A compression has ended only once its record says so.

@@ -1,10 +1,10 @@
 //! Gives a registration's client the coordinator's store: its inputs, its small outputs, and the catalog.
 
-use obelysk_coordinator_core::JobId;
-use obelysk_net::service::tasks::{Blob, MAX_PAYLOAD_BYTES, Request};
+use obelysk_coordinator_core::ledger::Run;
+use obelysk_coordinator_core::{JobId, RunChange};
+use obelysk_net::service::tasks::{Blob, MAX_PAYLOAD_BYTES, Request, TaskResult};
 
 use super::error::RequestError;
-use super::journal::StoredResult;
 use super::{jobs, runs};
 use crate::accounts::JobEnd;
 use crate::shared::Shared;
@@ -37,17 +37,14 @@ pub(super) async fn missing_blobs(
 }
 
 /// Returns the results whose outputs the store still has. The others are recomputed.
-pub(super) async fn reusable(
-    shared: &Shared,
-    results: Vec<StoredResult>,
-) -> Result<Vec<StoredResult>, RequestError> {
+pub(super) async fn reusable(shared: &Shared, run: Run) -> Result<Vec<TaskResult>, RequestError> {
     let mut reusable = Vec::new();
-    for stored in results {
+    for stored in run.results.into_values() {
         if missing_blobs(shared, stored.result.outputs.clone())
             .await?
             .is_empty()
         {
-            reusable.push(stored);
+            reusable.push(stored.result);
         }
     }
     Ok(reusable)
@@ -74,7 +71,7 @@ pub(super) async fn execute(
             shared.models.set_name(model.0, run_name).await?;
             tracing::info!(%model, name = run_name, bytes, "model published");
             jobs::end(shared, job, JobEnd::Published(model)).await?;
-            runs::forget(shared, run_name).await?;
+            runs::change(shared, job, RunChange::Forgotten).await?;
         }
     }
     Ok(Vec::new())

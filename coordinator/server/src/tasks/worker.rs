@@ -1,11 +1,13 @@
 //! Serves a node's stream of the task service, over which it runs steps of registering and compressing.
 //! Nothing that the node sends is trusted; it is recorded only as that node's own result.
 
+use obelysk_coordinator_core::{TaskOffer, TaskRecord};
 use obelysk_net::error::TransportError;
 use obelysk_net::identity::{NodeKeyId, unix_now};
+use obelysk_net::service::jobs::JobKind;
 use obelysk_net::service::task_jobs::{MAX_SPENT_BYTES, Spent};
 use obelysk_net::service::tasks::{
-    Blob, Cause, MAX_OUTPUTS, Order, Report, TaskFailure, TaskResult,
+    Blob, Cause, MAX_OUTPUTS, Order, Report, TaskFailure, TaskResult, Worker,
 };
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::answer_fetch;
@@ -14,10 +16,9 @@ use obelysk_wire::{BlobFetch, BlobRef, MAX_TEXT_BYTES};
 use tokio::sync::mpsc;
 
 use super::error::ResultError;
-use super::journal::StoredResult;
-use super::state::{Assignment, Tasks, WorkerState};
-use super::{graph, runs};
+use super::state::{Assignment, TaskStream, Tasks};
 use crate::caller::NodeCaller;
+use crate::commands::{Command, TaskCommand};
 use crate::replies::{clip, refuse};
 use crate::shared::Shared;
 
@@ -25,76 +26,54 @@ use crate::shared::Shared;
 /// `Upload`.
 const MAX_ORDERS: usize = 2;
 
-/// A node's entry among the workers. Dropping it removes the entry and fails the node's task.
+/// A node's entry among the streams. Dropping it removes the entry, and tells the scheduler.
 struct WorkerGuard<'a> {
     tasks: &'a Tasks,
+    commands: mpsc::Sender<Command>,
     node: NodeKeyId,
     cores: u32,
-    orders: mpsc::Sender<(Order, Vec<u8>)>,
+    stream: u64,
 }
 
 impl WorkerGuard<'_> {
     /// Updates the entry, unless a later stream of the node has replaced it.
-    fn update<T>(&self, change: impl FnOnce(&mut WorkerState) -> T) -> Option<T> {
-        self.tasks
-            .workers()
-            .get_mut(&self.node)
-            .filter(|worker| worker.orders.same_channel(&self.orders))
-            .map(change)
+    fn update<T>(&self, change: impl FnOnce(&mut TaskStream) -> T) -> Option<T> {
+        let mut streams = self.tasks.streams();
+        let own = streams.get_mut(&self.node);
+        own.filter(|it| it.offer.stream == self.stream).map(change)
     }
 
-    fn end_task(&self, outcome: Result<StoredResult, TaskFailure>) {
-        self.update(|worker| end_task(self.tasks, self.node, worker, outcome));
+    /// Sends the scheduler a command. If its term has ended, so does the node's connection.
+    async fn send(&self, command: TaskCommand) {
+        let _ = self.commands.send(Command::Task(command)).await;
+    }
+
+    async fn end_task(&self, outcome: Result<TaskRecord, TaskFailure>) {
+        if let Some(Some(assignment)) = self.update(|stream| stream.assignment.take()) {
+            let Assignment { job, epoch, .. } = assignment;
+            let key = self.node;
+            let outcome = Box::new(outcome);
+            self.send(TaskCommand::End {
+                key,
+                epoch,
+                job,
+                outcome,
+            })
+            .await;
+        }
     }
 }
 
 impl Drop for WorkerGuard<'_> {
     fn drop(&mut self) {
-        let mut workers = self.tasks.workers();
-        if workers
-            .get(&self.node)
-            .is_some_and(|worker| worker.orders.same_channel(&self.orders))
-            && let Some(mut worker) = workers.remove(&self.node)
-        {
-            end_task(
-                self.tasks,
-                self.node,
-                &mut worker,
-                Err(disconnection_failure()),
-            );
+        (self.tasks.streams()).retain(|_, it| it.offer.stream != self.stream);
+        let commands = self.commands.clone();
+        let command = Command::Task(TaskCommand::ReadOffer { key: self.node });
+        // There is no runtime if this is dropped during a shutdown.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(async move { drop(commands.send(command).await) });
         }
     }
-}
-
-fn disconnection_failure() -> TaskFailure {
-    TaskFailure::new(
-        Cause::Node,
-        "it lost its connection; if it was killed for lack of memory, give it more",
-    )
-}
-
-/// Ends the worker's task and notifies its job. The caller holds the lock of the workers, so that the
-/// task is not assigned again in between.
-fn end_task(
-    tasks: &Tasks,
-    node: NodeKeyId,
-    worker: &mut WorkerState,
-    outcome: Result<StoredResult, TaskFailure>,
-) {
-    if let Some(assignment) = worker.assignment.take()
-        && let Some(graph) = tasks.graph(&assignment.run_name)
-    {
-        graph.lock().reports.push(match outcome {
-            Ok(stored) => graph::Report::Finished(stored, assignment.started_at.elapsed()),
-            Err(failure) => graph::Report::Failed {
-                task: assignment.id,
-                node,
-                name: worker.name.clone(),
-                failure,
-            },
-        });
-    }
-    tasks.changed.send_replace(());
 }
 
 /// Serves the stream until the node leaves.
@@ -111,30 +90,32 @@ pub(crate) async fn serve(
         ));
     };
     let (orders, mut order_receiver) = mpsc::channel(MAX_ORDERS);
+    let Ok(commands) = shared.scheduler_queue().await else {
+        return Ok(());
+    };
     let guard = WorkerGuard {
         tasks: &shared.tasks,
+        commands,
         node: caller.key,
         cores: caller.cores,
-        orders: orders.clone(),
+        stream: shared.tasks.next_number(),
     };
-    {
-        let mut workers = shared.tasks.workers();
-        let worker = WorkerState {
-            name: caller.name.clone(),
-            resources,
-            orders,
-            assignment: None,
-        };
-        if let Some(mut replaced_worker) = workers.insert(caller.key, worker) {
-            end_task(
-                &shared.tasks,
-                caller.key,
-                &mut replaced_worker,
-                Err(disconnection_failure()),
-            );
-        }
-        shared.tasks.changed.send_replace(());
-    }
+    let worker = Worker {
+        node: caller.key,
+        name: caller.name.clone(),
+        resources,
+    };
+    let stream = TaskStream {
+        offer: TaskOffer {
+            worker,
+            stream: guard.stream,
+        },
+        orders,
+        assignment: None,
+    };
+    // An earlier stream of the node ends with its queue of orders.
+    shared.tasks.streams().insert(caller.key, stream);
+    guard.send(TaskCommand::ReadOffer { key: caller.key }).await;
     let write_orders = async {
         while let Some((order, payload)) = order_receiver.recv().await {
             service::send(send, &order, &payload).await?;
@@ -154,27 +135,34 @@ async fn read_reports(
 ) -> Result<(), ServiceError> {
     while let Some((report, payload)) = service::receive(recv, MAX_SPENT_BYTES).await? {
         match report {
-            Report::Ready(resources) => drop(guard.update(|worker| worker.resources = resources)),
+            Report::Ready(resources) => {
+                guard.update(|stream| stream.offer.worker.resources = resources);
+                guard.send(TaskCommand::ReadOffer { key: guard.node }).await;
+            }
             Report::Made(outputs) => {
                 let spent = serde_json::from_slice(&payload).ok();
                 if guard.update(|worker| accept_outputs(worker, outputs, spent)) != Some(true) {
                     let reason = "it announced outputs that its task cannot have; install this \
                                   release on it";
-                    guard.end_task(Err(TaskFailure::new(Cause::Node, reason)));
+                    guard
+                        .end_task(Err(TaskFailure::new(Cause::Node, reason)))
+                        .await;
                     return Err(ServiceError::Invalid(reason.to_owned()));
                 }
             }
             Report::Uploaded => {
                 let stored = store_result(shared, guard).await;
-                guard.end_task(
-                    stored.map_err(|error| TaskFailure::new(Cause::Node, error.to_string())),
-                );
+                guard
+                    .end_task(
+                        stored.map_err(|error| TaskFailure::new(Cause::Node, error.to_string())),
+                    )
+                    .await;
             }
             Report::Failed(TaskFailure { cause, reason }) => {
                 bill_failure(shared, guard);
                 // The text is printed on the client's terminal.
                 let reason = clip(reason, MAX_TEXT_BYTES).replace(char::is_control, " ");
-                guard.end_task(Err(TaskFailure { cause, reason }));
+                guard.end_task(Err(TaskFailure { cause, reason })).await;
             }
         }
     }
@@ -183,7 +171,7 @@ async fn read_reports(
 
 /// Lets the node upload these outputs, if they are the first that it announced for its task and are
 /// within the task's limits.
-fn accept_outputs(worker: &mut WorkerState, outputs: Vec<Blob>, spent: Option<Spent>) -> bool {
+fn accept_outputs(worker: &mut TaskStream, outputs: Vec<Blob>, spent: Option<Spent>) -> bool {
     let Some(assignment) = worker
         .assignment
         .as_mut()
@@ -208,51 +196,47 @@ fn accept_outputs(worker: &mut WorkerState, outputs: Vec<Blob>, spent: Option<Sp
     worker.orders.try_send((Order::Upload, Vec::new())).is_ok()
 }
 
-/// Checks that the announced outputs have arrived, and records the result in the journal, and bills it.
-async fn store_result(
-    shared: &Shared,
-    guard: &WorkerGuard<'_>,
-) -> Result<StoredResult, ResultError> {
-    let worker = guard
-        .update(|worker| worker.clone())
+/// Returns whether a task is a step of compressing or wrapping.
+fn is_compressing(shared: &Shared, assignment: &Assignment) -> bool {
+    let job = shared.accounts.task_job(assignment.job);
+    job.is_some_and(|job| job.status.kind != JobKind::Register)
+}
+
+/// Checks that the announced outputs have arrived, and returns the result with its cost.
+async fn store_result(shared: &Shared, guard: &WorkerGuard<'_>) -> Result<TaskRecord, ResultError> {
+    let (worker, assignment) = guard
+        .update(|stream| Some((stream.offer.worker.clone(), stream.assignment.clone()?)))
+        .flatten()
         .ok_or(ResultError::NoTask)?;
-    let assignment = worker.assignment.ok_or(ResultError::NoTask)?;
+    let needs_majority = is_compressing(shared, &assignment);
     let spent = billable_time(shared, &assignment, guard.cores);
     let outputs = assignment.outputs.ok_or(ResultError::NoOutputs)?;
     for &blob in &outputs {
         if !shared.blobs.has(blob.into()).await? {
             return Err(ResultError::OutputsMissing);
         }
-        // A step of compressing is small and costly, so a majority has it before the journal names it. The
+        // A step of compressing is small and costly, so a majority has it before the ledger names it. The
         // followers fetch a registration's weights afterwards.
-        if assignment.run_name.starts_with(runs::JOB_RUN_PREFIX) {
+        if needs_majority {
             let bytes = shared.blobs.get(blob.into()).await?;
             shared.blobs.put_as(blob.into(), bytes).await?;
         }
     }
     let result = TaskResult {
-        task: assignment.id,
+        task: assignment.task.id(),
         node: guard.node,
         name: worker.name,
         outputs,
         first_node: worker.resources.first_node,
     };
-    let stored = StoredResult {
-        result,
-        spent: Some(spent),
-        is_self_checked: assignment.spent.is_some(),
-    };
-    let total = runs::record(shared, &assignment.run_name, stored.clone()).await?;
-    shared.accounts.bill_task_job(assignment.job, total);
-    Ok(stored)
+    Ok(TaskRecord { result, spent })
 }
 
 /// Bills a compression for a step that its node has given up, as one core. A client's false key shows only at the
 /// step's end, and must not buy that work for nothing.
 fn bill_failure(shared: &Shared, guard: &WorkerGuard<'_>) {
     let assignment = guard.update(|worker| worker.assignment.clone()).flatten();
-    if let Some(assignment) = assignment.filter(|it| it.run_name.starts_with(runs::JOB_RUN_PREFIX))
-    {
+    if let Some(assignment) = assignment.filter(|it| is_compressing(shared, it)) {
         let spent = billable_time(shared, &assignment, guard.cores);
         shared.accounts.bill_failed_task(assignment.job, spent);
     }

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 /// The options that name a client's or an administrator's credential.
 #[derive(Debug, clap::Args)]
-pub struct CredentialArgs {
+pub(crate) struct CredentialArgs {
     /// Client credential file. A client acts only on what is its own [default: `client.toml` in
     /// the home folder, unless that has an admin credential].
     #[arg(long, value_name = "FILE", conflicts_with = "admin")]
@@ -25,7 +25,7 @@ pub struct CredentialArgs {
 
 impl CredentialArgs {
     /// Returns the options for an administrative request. The coordinator decides whether a client may send it.
-    pub fn for_request(&self, home: &Home) -> Result<AdminArgs, Failure> {
+    pub(crate) fn for_request(&self, home: &Home) -> Result<AdminArgs, Failure> {
         if let Some(file) = self.client.as_ref().filter(|file| !file.exists()) {
             return Err(Error::CredentialMissing(file.clone()).into());
         }
@@ -50,7 +50,7 @@ impl CredentialArgs {
 
 /// The options that name a cluster and a credential for it.
 #[derive(Debug, clap::Args)]
-pub struct AccessArgs {
+pub(crate) struct AccessArgs {
     #[command(flatten)]
     credential: CredentialArgs,
     /// The address that the coordinator printed on startup. The default credential is then that of
@@ -67,20 +67,20 @@ struct Target {
 
 impl AccessArgs {
     /// Returns the SDK's handle to the cluster.
-    pub fn cluster(&self, out: &Out, home: &Home) -> Result<Cluster, Failure> {
+    pub(crate) fn cluster(&self, out: &Out, home: &Home) -> Result<Cluster, Failure> {
         let target = self.target(home)?;
         let credential = target.credential.as_deref();
         Ok(home.sdk(out).cluster(&target.address, credential)?)
     }
 
     /// Returns a dialer for the cluster's services.
-    pub fn dialer(&self, home: &Home) -> Result<Dialer, Failure> {
+    pub(crate) fn dialer(&self, home: &Home) -> Result<Dialer, Failure> {
         let target = self.target(home)?;
         Ok(JobClient::new(home, &target.address, target.credential.as_deref())?.dialer())
     }
 
     /// Returns the admin options, if the command acts as an administrator through them alone.
-    pub fn as_admin(&self, home: &Home) -> Option<&AdminArgs> {
+    pub(crate) fn as_admin(&self, home: &Home) -> Option<&AdminArgs> {
         let is_admin = self.coordinator.is_none() && self.credential.client_file(home).is_none();
         is_admin.then_some(&self.credential.admin)
     }

@@ -1,5 +1,5 @@
 //! The admin client, which sends requests to a running coordinator using the admin credential file.
-//! Also implements `obelysk token …` (join tokens), `obelysk node drain|evict` and
+//! Also implements `obelysk cluster token …` (join tokens), `obelysk node drain|evict` and
 //! `obelysk model withdraw`. Of several coordinators, only the Raft leader accepts changes.
 
 use super::local_cluster::runtime;
@@ -29,12 +29,12 @@ use std::path::PathBuf;
 const PROBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// Loads the admin credential from `--admin`, or by default from the home folder.
-pub fn load_admin_credential(home: &Home, args: &AdminArgs) -> Result<Credential, Failure> {
+pub(crate) fn load_admin_credential(home: &Home, args: &AdminArgs) -> Result<Credential, Failure> {
     Ok(credentials::admin_credential(home, args.admin.as_deref())?)
 }
 
 /// An authenticated connection to a coordinator for admin requests.
-pub struct AdminClient {
+pub(crate) struct AdminClient {
     credential: Credential,
     connection: Connection,
     _endpoint: Endpoint,
@@ -42,18 +42,18 @@ pub struct AdminClient {
 
 impl AdminClient {
     /// Connects to the leader with the admin credential.
-    pub async fn open(home: &Home, args: &AdminArgs) -> Result<Self, Failure> {
+    pub(crate) async fn open(home: &Home, args: &AdminArgs) -> Result<Self, Failure> {
         Self::connect(home, args, true).await
     }
 
     /// Like [`AdminClient::open`], but falls back to any coordinator that responds if there is no
     /// leader.
-    pub async fn open_any(home: &Home, args: &AdminArgs) -> Result<Self, Failure> {
+    pub(crate) async fn open_any(home: &Home, args: &AdminArgs) -> Result<Self, Failure> {
         Self::connect(home, args, false).await
     }
 
     /// Connects only to the coordinator at `address`, and also returns whether it is the leader.
-    pub async fn open_at(
+    pub(crate) async fn open_at(
         home: &Home,
         args: &AdminArgs,
         address: &str,
@@ -92,23 +92,23 @@ impl AdminClient {
     }
 
     /// Returns the credential that this client authenticates with.
-    pub const fn credential(&self) -> &Credential {
+    pub(crate) const fn credential(&self) -> &Credential {
         &self.credential
     }
 
     /// Returns the status of a job, unless the coordinator has no jobs service or has forgotten the job.
-    pub async fn job_status(&self, job: [u8; 32]) -> Option<JobStatus> {
+    pub(crate) async fn job_status(&self, job: [u8; 32]) -> Option<JobStatus> {
         let mut dialer = self.dialer().ok()?;
         jobs::status(&mut dialer, &Id(job).to_string()).await.ok()
     }
 
     /// Returns a dialer that opens services with this admin credential, each on its own connection.
-    pub fn dialer(&self) -> Result<Dialer, Failure> {
+    pub(crate) fn dialer(&self) -> Result<Dialer, Failure> {
         Ok(admin::dialer(&self.credential)?)
     }
 
     /// Sends one request and waits for the response.
-    pub async fn request(&self, request: Message) -> Result<Message, Failure> {
+    pub(crate) async fn request(&self, request: Message) -> Result<Message, Failure> {
         send_request_within(&self.connection, &request, MAX_CONTROL_BYTES)
             .await
             .code(Code::Cluster)
@@ -130,7 +130,7 @@ impl AdminClient {
     }
 
     /// Lists all member nodes.
-    pub async fn list_nodes(&self) -> Result<Vec<NodeEntry>, Failure> {
+    pub(crate) async fn list_nodes(&self) -> Result<Vec<NodeEntry>, Failure> {
         let mut entries: Vec<NodeEntry> = Vec::new();
         loop {
             let node = entries.last().map_or([0; 32], |entry| entry.node);
@@ -146,7 +146,7 @@ impl AdminClient {
     }
 
     /// Lists all clients, including expired and revoked ones.
-    pub async fn list_clients(&self) -> Result<Vec<ClientEntry>, Failure> {
+    pub(crate) async fn list_clients(&self) -> Result<Vec<ClientEntry>, Failure> {
         let mut entries: Vec<ClientEntry> = Vec::new();
         loop {
             let client = entries.last().map_or([0; 32], |entry| entry.client);
@@ -162,14 +162,18 @@ impl AdminClient {
     }
 
     /// Creates a client credential that can submit jobs for `ttl_s` seconds.
-    pub async fn create_client(&self, name: &str, ttl_s: u64) -> Result<Credential, Failure> {
+    pub(crate) async fn create_client(
+        &self,
+        name: &str,
+        ttl_s: u64,
+    ) -> Result<Credential, Failure> {
         new_client(&self.connection, &self.credential, name, ttl_s)
             .await
             .code(Code::Cluster)
     }
 
     /// Creates a join token. Without `addresses`, it has those that the coordinators advertise.
-    pub async fn create_token(
+    pub(crate) async fn create_token(
         &self,
         ttl_s: u64,
         uses: u32,
@@ -201,7 +205,7 @@ impl AdminClient {
     }
 
     /// Creates a new admin credential.
-    pub async fn create_admin(&self) -> Result<Credential, Failure> {
+    pub(crate) async fn create_admin(&self) -> Result<Credential, Failure> {
         new_admin(&self.connection, &self.credential)
             .await
             .code(Code::Cluster)
@@ -217,7 +221,7 @@ impl AdminClient {
     }
 
     /// Sends a request and prints the coordinator's confirmation.
-    pub async fn execute(&self, out: &Out, request: Message) -> Result<(), Failure> {
+    pub(crate) async fn execute(&self, out: &Out, request: Message) -> Result<(), Failure> {
         match self.request(request).await? {
             Message::AdminDone(done) => {
                 out.json(&serde_json::json!({ "done": done.text }));
@@ -229,23 +233,23 @@ impl AdminClient {
     }
 
     /// Closes the connection cleanly.
-    pub fn close(self) {
+    pub(crate) fn close(self) {
         self.connection.close(CLOSE_DONE, b"done");
     }
 }
 
 /// Reads an admin or client credential file. Returns `None` if the file does not exist.
-pub fn read_credential(path: &std::path::Path) -> Result<Option<Credential>, Failure> {
+pub(crate) fn read_credential(path: &std::path::Path) -> Result<Option<Credential>, Failure> {
     Ok(credentials::read_credential(path)?)
 }
 
 /// Returns the error for a response that does not match the request.
-pub fn unexpected_response(message: &Message) -> Failure {
+pub(crate) fn unexpected_response(message: &Message) -> Failure {
     obelysk_sdk::Error::from(admin::unexpected_response(message)).into()
 }
 
 /// Returns the only id that starts with `prefix`. Fails if there is no match or more than one.
-pub fn find_by_prefix<T: Copy>(
+pub(crate) fn find_by_prefix<T: Copy>(
     kind: &str,
     prefix: &str,
     ids: impl Iterator<Item = (T, String)>,
@@ -278,7 +282,7 @@ fn list_hint(kind: &str) -> String {
 }
 
 /// Runs `token …`.
-pub fn run_token(out: &Out, home: &Home, command: TokenCommand) -> Result<(), Failure> {
+pub(crate) fn run_token(out: &Out, home: &Home, command: TokenCommand) -> Result<(), Failure> {
     runtime()?.block_on(async {
         match command {
             TokenCommand::Create(args) => create_token(out, home, args).await,
@@ -371,7 +375,7 @@ async fn list_tokens(out: &Out, home: &Home, admin: &AdminArgs) -> Result<(), Fa
 }
 
 /// Runs `node evict` if a reason is given, and `node drain` otherwise.
-pub fn drain_or_evict(
+pub(crate) fn drain_or_evict(
     out: &Out,
     home: &Home,
     id: &str,
@@ -392,7 +396,7 @@ pub fn drain_or_evict(
 }
 
 /// Runs `model withdraw`.
-pub fn withdraw(out: &Out, home: &Home, id: &str, admin: &AdminArgs) -> Result<(), Failure> {
+pub(crate) fn withdraw(out: &Out, home: &Home, id: &str, admin: &AdminArgs) -> Result<(), Failure> {
     runtime()?.block_on(async {
         let admin_client = AdminClient::open(home, admin).await?;
         let models = admin::list_models(&admin_client.connection)
@@ -414,6 +418,6 @@ pub fn withdraw(out: &Out, home: &Home, id: &str, admin: &AdminArgs) -> Result<(
 }
 
 /// Returns the path of the admin credential file in a coordinator's state folder.
-pub fn admin_file(state: &std::path::Path) -> PathBuf {
+pub(crate) fn admin_file(state: &std::path::Path) -> PathBuf {
     state.join(credentials::ADMIN_FILE)
 }

@@ -11,7 +11,7 @@ use obelysk_net::identity::write_private;
 use obelysk_wire::{AdminsRevoke, Message};
 
 /// Runs `admin …`.
-pub fn run(out: &Out, home: &Home, command: &AdminCommand) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, command: &AdminCommand) -> Result<(), Failure> {
     runtime()?.block_on(async {
         match command {
             AdminCommand::Create { out: file, admin } => {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 /// Subcommands of `coordinator`.
 #[derive(Debug, Subcommand)]
-pub enum CoordinatorCommand {
+pub(crate) enum CoordinatorCommand {
     /// Run a coordinator for nodes and clients until interrupted.
     Serve(ServeArgs),
     /// Join a cluster as an additional coordinator and run; restart with this command or
@@ -62,7 +62,7 @@ pub enum CoordinatorCommand {
 
 /// Arguments of `coordinator evidence`.
 #[derive(Debug, Args)]
-pub struct EvidenceArgs {
+pub(crate) struct EvidenceArgs {
     /// The coordinator's state folder [default: `coordinator` in the home folder].
     #[arg(long, value_name = "DIR")]
     pub state: Option<PathBuf>,
@@ -76,7 +76,7 @@ pub struct EvidenceArgs {
 
 /// Arguments of `coordinator join`.
 #[derive(Debug, Args)]
-pub struct CoordinatorJoinArgs {
+pub(crate) struct CoordinatorJoinArgs {
     /// A copy of the cluster's admin credential. Not needed once the coordinator has joined.
     #[command(flatten)]
     pub admin: AdminArgs,
@@ -87,7 +87,7 @@ pub struct CoordinatorJoinArgs {
 
 /// Arguments of `coordinator serve`.
 #[derive(Debug, Args)]
-pub struct ServeArgs {
+pub(crate) struct ServeArgs {
     /// Settings file; see configs/coordinator.toml for an example.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
@@ -147,7 +147,7 @@ pub struct ServeArgs {
 
 /// Selects the credential for admin requests to a coordinator.
 #[derive(Debug, Args)]
-pub struct AdminArgs {
+pub(crate) struct AdminArgs {
     /// Admin credential file, as written by `coordinator serve` [default: `coordinator/admin.toml`
     /// in the home folder].
     #[arg(long, value_name = "FILE")]
@@ -156,7 +156,7 @@ pub struct AdminArgs {
 
 /// Subcommands of `token`.
 #[derive(Debug, Subcommand)]
-pub enum TokenCommand {
+pub(crate) enum TokenCommand {
     /// Create a join token and print the command to run on the new machine.
     Create(TokenArgs),
     /// Check that a token would admit a node now, and that no coordinator runs an older release
@@ -180,7 +180,7 @@ pub enum TokenCommand {
 
 /// Arguments of `token create`.
 #[derive(Debug, Args)]
-pub struct TokenArgs {
+pub(crate) struct TokenArgs {
     /// How long the token is valid: a number followed by s, m, h or d, up to 3650d.
     #[arg(long, default_value = "1h", value_parser = parse_seconds)]
     pub ttl: u64,
@@ -198,7 +198,7 @@ pub struct TokenArgs {
 
 /// Subcommands of `admin`.
 #[derive(Debug, Subcommand)]
-pub enum AdminCommand {
+pub(crate) enum AdminCommand {
     /// Create an admin credential file, for another administrator or to replace a leaked one.
     Create {
         /// Credential file to write. Keep it secret: it contains a private key.
@@ -217,7 +217,7 @@ pub enum AdminCommand {
 
 /// Subcommands of `node`.
 #[derive(Debug, Subcommand)]
-pub enum NodeCommand {
+pub(crate) enum NodeCommand {
     /// Join or rejoin a cluster, and work until the cluster or this process is stopped.
     Join(JoinArgs),
     /// List a cluster's nodes.
@@ -252,7 +252,7 @@ pub enum NodeCommand {
 
 /// Arguments of `node join`.
 #[derive(Debug, Args)]
-pub struct JoinArgs {
+pub(crate) struct JoinArgs {
     /// Join token, or `-` to read it from standard input. A token passed as an argument is visible
     /// to other users of this machine. Not needed to rejoin.
     pub token: Option<String>,
@@ -343,7 +343,7 @@ pub struct JoinArgs {
 
 /// Options that select the device of a command that keeps running, which uses GPUs by default.
 #[derive(Debug, Args)]
-pub struct ServiceDeviceArgs {
+pub(crate) struct ServiceDeviceArgs {
     /// Device to generate and prove on: auto for all usable GPUs or else the CPU, cpu, cuda for all
     /// GPUs, or a list such as cuda:0,1. With cuda, a GPU that cannot be opened is an error [default:
     /// auto].
@@ -356,7 +356,7 @@ pub struct ServiceDeviceArgs {
 
 /// Options that select the compute device.
 #[derive(Debug, Args)]
-pub struct DeviceArgs {
+pub(crate) struct DeviceArgs {
     /// Device to generate and prove on: cpu, cuda for all GPUs, cuda:N for GPU N, or a list such as
     /// cuda:0,1. Work that a GPU cannot do falls back to the CPU, and this is logged [default: cpu].
     #[arg(long, value_name = "DEVICE")]
@@ -368,7 +368,7 @@ pub struct DeviceArgs {
 
 /// Arguments of `node doctor`.
 #[derive(Debug, Args)]
-pub struct DoctorArgs {
+pub(crate) struct DoctorArgs {
     /// Join token to check, or `-` to read it from standard input.
     pub token: Option<String>,
     /// File that contains the join token [default: the token in $OBELYSK_TOKEN].
@@ -413,7 +413,7 @@ fn parse_uses(text: &str) -> Result<u32, String> {
 }
 
 /// Parses a duration such as `90s`, `10m`, `1h` or `2d` into seconds.
-pub fn parse_seconds(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
     let invalid_duration = || "give a number above 0 with s, m, h or d, for example 1h".to_owned();
     let unit_seconds = match text.chars().last().ok_or_else(invalid_duration)? {
         's' => 1,

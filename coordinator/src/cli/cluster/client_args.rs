@@ -9,11 +9,11 @@ use obelysk_net::service::teams::Rules;
 use obelysk_wire::MAX_NAME_BYTES;
 use std::path::PathBuf;
 
-pub const GIGABYTE: u64 = 1_000_000_000;
+pub(crate) const GIGABYTE: u64 = 1_000_000_000;
 
 /// Subcommands of `client`.
 #[derive(Debug, Subcommand)]
-pub enum ClientCommand {
+pub(crate) enum ClientCommand {
     /// Create a credential file that only allows submitting jobs, and managing its own.
     Create(CreateArgs),
     /// Give a client's team a new credential, and revoke the old one. Jobs, limits and usage remain.
@@ -53,7 +53,7 @@ pub enum ClientCommand {
 
 /// Arguments of `client create`.
 #[derive(Debug, Args)]
-pub struct CreateArgs {
+pub(crate) struct CreateArgs {
     /// Name of the client, shown in lists and logs.
     #[arg(value_parser = parse_name)]
     pub name: String,
@@ -87,7 +87,7 @@ fn parse_name(text: &str) -> Result<String, String> {
 
 /// Arguments of `client replace`.
 #[derive(Debug, Args)]
-pub struct ReplaceArgs {
+pub(crate) struct ReplaceArgs {
     /// The client's name, its id, or a unique prefix of the id. It may have expired or been revoked.
     #[arg(value_name = "ID_OR_NAME")]
     pub client: String,
@@ -107,7 +107,7 @@ pub struct ReplaceArgs {
 
 /// The options that set a team's rules.
 #[derive(Debug, Default, PartialEq, Eq, Args)]
-pub struct RuleArgs {
+pub(crate) struct RuleArgs {
     /// Allow only this model, by its name on the cluster or its id. Can be repeated, and replaces the
     /// earlier list. A new client may use all.
     #[arg(long, value_name = "MODEL")]
@@ -127,12 +127,12 @@ pub struct RuleArgs {
 
 impl RuleArgs {
     /// Returns whether no rule is given.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
     /// Returns `rules` with the given ones replaced.
-    pub fn apply(&self, mut rules: Rules) -> Rules {
+    pub(crate) fn apply(&self, mut rules: Rules) -> Rules {
         rules.renews = self.renew.or(rules.renews);
         if let Some(gigabytes) = self.push_gb {
             rules.push_bytes = u64::from(gigabytes) * GIGABYTE;
@@ -146,7 +146,7 @@ impl RuleArgs {
 
 /// Arguments of `client usage`.
 #[derive(Debug, Args)]
-pub struct UsageArgs {
+pub(crate) struct UsageArgs {
     /// The days, and the form of the report.
     #[command(flatten)]
     pub period: PeriodArgs,
@@ -160,7 +160,7 @@ pub struct UsageArgs {
 
 /// The options of a report of usage.
 #[derive(Debug, Args)]
-pub struct PeriodArgs {
+pub(crate) struct PeriodArgs {
     /// First day, in UTC, such as 2027-01-01 [default: the first of the last day's month].
     #[arg(long, value_name = "DAY", value_parser = parse_day)]
     pub from: Option<NaiveDate>,
@@ -177,11 +177,11 @@ pub struct PeriodArgs {
 
 /// A monthly quota, or `None` for no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Quota(pub Option<u64>);
+pub(crate) struct Quota(pub Option<u64>);
 
 /// The options that set a client's limits.
 #[derive(Debug, Default, PartialEq, Eq, Args)]
-pub struct LimitArgs {
+pub(crate) struct LimitArgs {
     /// Share of a busy cluster relative to the other credentials, from 1 to 1000. A new client
     /// has 1.
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=i64::from(MAX_WEIGHT)))]
@@ -205,12 +205,12 @@ pub struct LimitArgs {
 
 impl LimitArgs {
     /// Returns whether no limit is given.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
     /// Returns `limits` with the given ones replaced.
-    pub fn apply(&self, mut limits: Limits) -> Limits {
+    pub(crate) fn apply(&self, mut limits: Limits) -> Limits {
         let quota = |given: Option<Quota>, current| given.map_or(current, |quota| quota.0);
         limits.weight = self.weight.unwrap_or(limits.weight);
         limits.max_priority = self.max_priority.unwrap_or(limits.max_priority);
@@ -223,7 +223,7 @@ impl LimitArgs {
 }
 
 /// Parses a whole number, or `none`.
-pub fn parse_quota(text: &str) -> Result<Quota, String> {
+pub(crate) fn parse_quota(text: &str) -> Result<Quota, String> {
     let quota = (text != "none").then(|| text.parse()).transpose();
     quota
         .map(Quota)

@@ -18,7 +18,7 @@ use obelysk_wire::{ClientEntry, ClientRevoke, Message};
 use std::path::Path;
 
 /// Runs `client …`.
-pub fn run(out: &Out, home: &Home, command: ClientCommand) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, command: ClientCommand) -> Result<(), Failure> {
     match command {
         ClientCommand::Create(args) => runtime()?.block_on(create(out, home, &args)),
         ClientCommand::Replace(args) => runtime()?.block_on(replace(out, home, &args)),
@@ -173,7 +173,7 @@ const fn lifetime_s(entry: &ClientEntry) -> u64 {
 }
 
 /// Fails if the file exists, so that a new secret cannot overwrite another.
-pub fn ensure_absent(file: &Path) -> Result<(), Failure> {
+pub(crate) fn ensure_absent(file: &Path) -> Result<(), Failure> {
     if file.exists() {
         return Err(Failure::input(format!(
             "{} exists; choose another file, or remove it",
@@ -341,7 +341,7 @@ fn describe(limits: &Limits) -> String {
 
 /// The options of a command that can leave its work to a cluster.
 #[derive(Debug, clap::Args)]
-pub struct ClusterClientArgs {
+pub(crate) struct ClusterClientArgs {
     /// Use the cluster whose coordinator printed this address. Its nodes run the model if this
     /// machine lacks the weights, and the model can be one that the cluster publishes.
     #[arg(long, value_name = "ADDRESS")]
@@ -354,7 +354,7 @@ pub struct ClusterClientArgs {
 
 impl ClusterClientArgs {
     /// Returns a handle for the cluster, or `None` without `--coordinator`.
-    pub fn open(&self, home: &Home) -> Result<Option<ClusterClient>, Failure> {
+    pub(crate) fn open(&self, home: &Home) -> Result<Option<ClusterClient>, Failure> {
         let address = self.coordinator.as_deref();
         Ok(ClusterClient::new(
             home,

@@ -129,7 +129,7 @@ impl Row {
 /// Quotes a text for CSV. A spreadsheet evaluates a cell that begins like a formula, also in
 /// quotes, so an apostrophe precedes any text that begins with neither a letter nor a digit. Where
 /// the list separator is a semicolon, what follows one begins a cell too.
-pub fn csv_text(text: &str) -> String {
+pub(crate) fn csv_text(text: &str) -> String {
     let defuse = |part: &str| match part.chars().next() {
         Some(first) if !first.is_alphanumeric() => format!("'{part}"),
         _ => part.to_owned(),
@@ -159,14 +159,14 @@ fn rows(days: Vec<DailyUsage>, is_daily: bool, is_by_model: bool) -> Vec<Row> {
 }
 
 /// Returns the day in UTC.
-pub fn day_of(unix_s: u64) -> NaiveDate {
+pub(crate) fn day_of(unix_s: u64) -> NaiveDate {
     let time = DateTime::from_timestamp(unix_s.cast_signed(), 0);
     time.unwrap_or_default().date_naive()
 }
 
 impl PeriodArgs {
     /// Checks the options, and returns the first day and the last.
-    pub fn days(&self, out: &Out) -> Result<[NaiveDate; 2], Failure> {
+    pub(crate) fn days(&self, out: &Out) -> Result<[NaiveDate; 2], Failure> {
         if self.csv && out.json {
             return Err(Failure::input("give either --csv or --json"));
         }
@@ -182,7 +182,7 @@ impl PeriodArgs {
 }
 
 /// Runs `client usage`.
-pub fn run(out: &Out, home: &Home, args: &UsageArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &UsageArgs) -> Result<(), Failure> {
     let [first, last] = args.period.days(out)?.map(|day| day.to_string());
     let mut dialer = args.access.dialer(home)?;
     let request = match args.by_model {

@@ -13,7 +13,7 @@ use clap::Subcommand;
 
 /// Subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
-pub enum ClusterCommand {
+pub(crate) enum ClusterCommand {
     /// Show a cluster's nodes, jobs and problems in a few lines.
     Status(StatusArgs),
     /// Monitor a cluster's nodes, jobs and work items live.
@@ -37,7 +37,7 @@ pub enum ClusterCommand {
 
 impl ClusterCommand {
     /// Returns whether the command mostly waits for events, and so prints no progress lines.
-    pub const fn waits_for_events(&self) -> bool {
+    pub(crate) const fn waits_for_events(&self) -> bool {
         match self {
             Self::Autoscale(_) | Self::Job(JobCommand::Logs { follow: true, .. }) => true,
             #[cfg(feature = "tools")]
@@ -48,7 +48,7 @@ impl ClusterCommand {
 }
 
 /// Runs a subcommand of `cluster`.
-pub fn run(out: &Out, home: &Home, command: ClusterCommand) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, command: ClusterCommand) -> Result<(), Failure> {
     match command {
         ClusterCommand::Status(args) => monitor::status::run(out, home, &args),
         #[cfg(feature = "tools")]

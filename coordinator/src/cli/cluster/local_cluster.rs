@@ -3,17 +3,17 @@
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{Home, this_program};
 use crate::cli::common::output::Out;
-pub use obelysk_coordinator::local_cluster::LocalCluster;
-pub use obelysk_runtime::cluster::blocking::Runtime;
+pub(crate) use obelysk_coordinator::local_cluster::LocalCluster;
+pub(crate) use obelysk_runtime::cluster::blocking::Runtime;
 use obelysk_runtime::models::model_folder::ModelFolder;
 
 /// Creates a multi-threaded runtime.
-pub fn runtime() -> Result<Runtime, Failure> {
+pub(crate) fn runtime() -> Result<Runtime, Failure> {
     Ok(Runtime::new()?)
 }
 
 /// Calls [`LocalCluster::start`] with this program.
-pub fn start_nodes(
+pub(crate) fn start_nodes(
     out: &Out,
     home: &Home,
     model: &ModelFolder,

@@ -1,16 +1,16 @@
 //! Implements the commands that run, administer and monitor a cluster.
 
-pub mod access;
-pub mod admin_client;
-pub mod admin_credentials;
-pub mod args;
-pub mod autoscale;
-pub mod client_args;
-pub mod client_credentials;
-pub mod client_usage;
-pub mod command;
-pub mod coordinator;
-pub mod jobs;
-pub mod local_cluster;
-pub mod monitor;
-pub mod node;
+pub(crate) mod access;
+pub(crate) mod admin_client;
+pub(crate) mod admin_credentials;
+pub(crate) mod args;
+pub(crate) mod autoscale;
+pub(crate) mod client_args;
+pub(crate) mod client_credentials;
+pub(crate) mod client_usage;
+pub(crate) mod command;
+pub(crate) mod coordinator;
+pub(crate) mod jobs;
+pub(crate) mod local_cluster;
+pub(crate) mod monitor;
+pub(crate) mod node;

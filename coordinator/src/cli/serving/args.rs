@@ -22,7 +22,7 @@ const SERVE_DEVICE_HELP: &str = "Device to generate and prove on: auto for all u
 #[derive(Debug, Args)]
 #[command(mut_arg("upstream", |arg| arg.conflicts_with("generate_on")))]
 #[command(mut_arg("device", |arg| arg.help(SERVE_DEVICE_HELP)))]
-pub struct EndpointArgs {
+pub(crate) struct EndpointArgs {
     /// Model to serve: a registered name or folder, or a preset (such as `smollm2`) or
     /// hf:OWNER/NAME, which is registered on first use. Can be repeated [default: `models` in the
     /// settings file].
@@ -164,7 +164,7 @@ fn parse_level(text: &str) -> anyhow::Result<VerifierLevel> {
 
 /// Values of `--prove`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum ProveArg {
+pub(crate) enum ProveArg {
     /// Prove every answer, unless the request has `"prove": false`.
     All,
     /// Prove an answer only if the request has `"prove": true`.
@@ -185,7 +185,7 @@ impl From<ProveArg> for Prove {
 
 /// Values of `--sampling`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum SamplingArg {
+pub(crate) enum SamplingArg {
     /// Sample as requested where that can be proved; otherwise reject the request.
     Sampled,
     /// Decode greedily, and list the ignored parameters in the response.
@@ -206,7 +206,7 @@ impl From<SamplingArg> for Sampling {
 
 /// Values of `--hidden-sampling`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum HiddenSamplingArg {
+pub(crate) enum HiddenSamplingArg {
     /// Derive the seed from the request's `seed` or `seed_nonce`, so that clients cannot choose the
     /// noise.
     #[default]
@@ -229,7 +229,7 @@ impl From<HiddenSamplingArg> for HiddenSampling {
 
 /// Arguments that decide which sampled answers pass an audit.
 #[derive(Debug, Args)]
-pub struct SeedPolicyArgs {
+pub(crate) struct SeedPolicyArgs {
     /// The clients' own copies of their request bodies, as JSON Lines, used to confirm that the
     /// operator did not choose the seeds. Each request counts only once. Can be repeated.
     #[arg(long, value_name = "FILE")]
@@ -246,7 +246,7 @@ pub struct SeedPolicyArgs {
 
 impl SeedPolicyArgs {
     /// Returns the warnings that an audit allows. Its tolerance and these options name their own risks.
-    pub fn policy(&self, warnings: &StrictArgs) -> WarningPolicy {
+    pub(crate) fn policy(&self, warnings: &StrictArgs) -> WarningPolicy {
         (warnings.policy())
             .allowing(WarningCode::TOLERANCE, true)
             .allowing(WarningCode::SERVER_SEED, self.allow_seeds.is_some())
@@ -257,7 +257,7 @@ impl SeedPolicyArgs {
 
 /// Arguments that tie the audited log to what clients and auditors saw earlier.
 #[derive(Debug, Args)]
-pub struct HistoryArgs {
+pub(crate) struct HistoryArgs {
     /// Clients' saved responses, as JSON Lines with `request` and `response`. All must be in the
     /// log, and the sample is selected from them. They also confirm seeds. Can be repeated.
     #[arg(long, value_name = "FILE", conflicts_with = "requests")]
@@ -270,7 +270,7 @@ pub struct HistoryArgs {
 
 /// Values of `--allow-seeds`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum AllowSeedsArg {
+pub(crate) enum AllowSeedsArg {
     /// Accept a seed that can be recomputed from its log entry. This trusts the operator to have
     /// logged the request honestly.
     Derived,
@@ -289,7 +289,7 @@ impl From<AllowSeedsArg> for AllowSeeds {
 
 /// Subcommands of `key`.
 #[derive(Debug, Subcommand)]
-pub enum KeyCommand {
+pub(crate) enum KeyCommand {
     /// Create an API key for `obelysk serve`; it is printed only once.
     Create {
         /// Name of the key, shown in lists.
@@ -357,7 +357,7 @@ pub enum KeyCommand {
 
 /// Selects the state folder of `serve`, which holds its API keys, log and proofs.
 #[derive(Debug, Args)]
-pub struct StateArgs {
+pub(crate) struct StateArgs {
     /// The server's state folder [default: `serve` in the home folder].
     #[arg(long, value_name = "DIR")]
     pub state: Option<PathBuf>,
@@ -365,7 +365,7 @@ pub struct StateArgs {
 
 /// Subcommands of `log`.
 #[derive(Debug, Subcommand)]
-pub enum LogCommand {
+pub(crate) enum LogCommand {
     /// Check that no logged answer was changed, reordered or removed from the middle; exits with 1
     /// otherwise.
     Check {
@@ -442,7 +442,7 @@ fn parse_entry(text: &str) -> Result<(u64, String), String> {
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(group(ArgGroup::new("cluster_use").multiple(true).args(["store", "coordinator"])))]
-pub struct AuditArgs {
+pub(crate) struct AuditArgs {
     /// A subcommand to run instead of creating a report.
     #[command(subcommand)]
     pub command: Option<AuditCommand>,
@@ -542,7 +542,7 @@ pub struct AuditArgs {
 
 /// Options for uploading a report in addition to writing it locally.
 #[derive(Clone, Debug, Default, Args)]
-pub struct StoreArgs {
+pub(crate) struct StoreArgs {
     /// Also upload the report and its proofs to this store: auto (Irys, a marketplace or the
     /// cluster's relay, whichever is set up), irys, marketplace, relay, dir:PATH,
     /// s3://BUCKET/PREFIX, https://HOST/PATH/, ipfs:ADDRESS (an IPFS node) or arweave:HOST. Can be
@@ -560,7 +560,7 @@ pub struct StoreArgs {
 
 /// Values of `--privacy`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Privacy {
+pub(crate) enum Privacy {
     /// Upload the files as they are.
     Public,
     /// Encrypt every file to `--recipient`, or else to `age.key` in the home folder, which is
@@ -570,7 +570,7 @@ pub enum Privacy {
 
 impl Privacy {
     /// Returns the value as it is written on the command line.
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Public => "public",
             Self::Private => "private",
@@ -580,7 +580,7 @@ impl Privacy {
 
 /// Subcommands of `audit`.
 #[derive(Debug, Subcommand)]
-pub enum AuditCommand {
+pub(crate) enum AuditCommand {
     /// Check an operator's audit report, without weights; exits with 1 unless every selected answer
     /// passes.
     Check(CheckArgs),
@@ -588,7 +588,7 @@ pub enum AuditCommand {
 
 /// Arguments of `audit check`.
 #[derive(Debug, Args)]
-pub struct CheckArgs {
+pub(crate) struct CheckArgs {
     /// Path of `report.json`, or of `report.json.age` from a private upload.
     pub report: PathBuf,
     /// Registered name or folder of the model, or a `registered.obr` file. Weights are not needed.
@@ -639,7 +639,7 @@ pub struct CheckArgs {
 
 /// The unpredictable bytes that select an audit's sample.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Randomness {
+pub(crate) enum Randomness {
     /// Bytes chosen by the auditor.
     Chosen(Vec<u8>),
     /// The randomness of the drand round with this number.

@@ -23,7 +23,7 @@ use std::path::Path;
 const MAX_REPORT_BYTES: u64 = 4 << 30;
 
 /// Runs `audit check`.
-pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
     let models = open_models(&args.model, |name| match known::find(home, name, None) {
         Some(known) => Ok(known.open(out, home)?),
         None => home.open(name),

@@ -19,24 +19,22 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// The proofs in flight until a cluster says how many it can use. They keep one machine's GPUs busy.
-pub const INITIAL_IN_FLIGHT: u32 = 4;
+pub(crate) const INITIAL_IN_FLIGHT: u32 = 4;
 /// The most proofs in flight that follow from a fleet's size. It is a credential's default limit.
-pub const MAX_IN_FLIGHT: u32 = 64;
+pub(crate) const MAX_IN_FLIGHT: u32 = 64;
 /// Interval between two looks at the queue.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between two reports to the leader, which assesses the demand as often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Time in which the leader must answer a report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pause after a coordinator without the service has refused it. It may be upgraded meanwhile.
-const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(600);
 /// Maximum number of remembered estimates.
 const MAX_SHAPES: usize = 4096;
 /// The rate of proving is averaged over about this many proofs, and as many more as are in flight.
 const RATE_WINDOW_PROOFS: usize = 16;
 
 /// Watches a server's proof queue.
-pub struct BacklogMonitor {
+pub(crate) struct BacklogMonitor {
     estimates: Estimates,
     /// The cluster that proves, if one does.
     cluster: Option<Dialer>,
@@ -47,7 +45,7 @@ pub struct BacklogMonitor {
 
 impl BacklogMonitor {
     /// Returns `None` if there is neither a cluster to tell nor a delay to limit.
-    pub fn new(
+    pub(crate) fn new(
         models: &[ServedModel],
         cluster: Option<Dialer>,
         follows_fleet: bool,
@@ -66,7 +64,7 @@ impl BacklogMonitor {
     }
 
     /// Starts the monitor, which ends with the process. Must be called within a tokio runtime.
-    pub fn start(mut self, queue: ProofQueue) {
+    pub(crate) fn start(mut self, queue: ProofQueue) {
         let (reports, latest) = watch::channel(Report::default());
         if let Some(dialer) = self.cluster.take() {
             let queue = self.follows_fleet.then(|| queue.clone());
@@ -156,14 +154,13 @@ async fn report_to_leader(
             };
             let capacity = backlog::report(&mut open, &report).await?;
             stream = Some(open);
-            Ok(capacity)
+            Ok::<_, ServiceError>(capacity)
         };
         match tokio::time::timeout(REPORT_TIMEOUT, exchange).await {
             Ok(Ok(capacity)) => {
                 let jobs = capacity.jobs as usize;
                 queue.iter().for_each(|it| it.set_max_in_flight(jobs));
             }
-            Ok(Err(ServiceError::Unsupported(_))) => tokio::time::sleep(UNSUPPORTED_PAUSE).await,
             // The provers report a cluster that cannot be reached.
             Ok(Err(error)) => tracing::debug!(%error, "the backlog was not reported"),
             Err(_) => {}

@@ -28,7 +28,7 @@ const MARGIN: f64 = 2.0;
 /// Arguments of `model calibrate`.
 #[derive(Debug, Args)]
 #[command(mut_arg("upstream", |arg| arg.required(true)))]
-pub struct CalibrateArgs {
+pub(crate) struct CalibrateArgs {
     /// Registered name or folder of the model that the upstream runs.
     pub model: String,
     /// The engine to measure.
@@ -44,7 +44,7 @@ pub struct CalibrateArgs {
 }
 
 /// Runs `model calibrate`.
-pub fn run(out: &Out, home: &Home, args: &CalibrateArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &CalibrateArgs) -> Result<(), Failure> {
     let options = args.upstream.options()?;
     let options = options.ok_or_else(|| Failure::input("give --upstream"))?;
     let remote = args.cluster.open(home)?;

@@ -18,7 +18,11 @@ use obelysk_runtime::host::{Host as _, LogHost};
 ///
 /// # Errors
 /// There is no decoder, or the proofs of one cannot be compressed.
-pub fn key_lists(out: &Out, home: &Home, models: &[ServedModel]) -> Result<Vec<KeyList>, Failure> {
+pub(crate) fn key_lists(
+    out: &Out,
+    home: &Home,
+    models: &[ServedModel],
+) -> Result<Vec<KeyList>, Failure> {
     let derive = |model: &ServedModel| {
         let list = compression::key_list(out, Some(home), &model.registered, DEFAULT_LIST_TOKENS);
         list.map_err(|error| {
@@ -39,7 +43,7 @@ pub fn key_lists(out: &Out, home: &Home, models: &[ServedModel]) -> Result<Vec<K
 }
 
 /// Compresses a padded proof. `on_progress` receives the progress in percent.
-pub fn compress(
+pub(crate) fn compress(
     home: &Home,
     options: &CompressOptions,
     model: &Registered,

@@ -22,7 +22,7 @@ use std::time::Duration;
 const OBSTACLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The GPUs that a command will use. They have passed their test, and are closed again for the nodes.
-pub struct GpuSelection {
+pub(crate) struct GpuSelection {
     indices: Vec<usize>,
     gpu_only: bool,
     /// Each GPU's name, architecture and memory.
@@ -32,7 +32,7 @@ pub struct GpuSelection {
 impl GpuSelection {
     /// Tests and prints the requested GPUs, or without a request the usable ones. This comes before a
     /// model is downloaded, so that a problem is in the command's first lines.
-    pub fn test(
+    pub(crate) fn test(
         out: &Out,
         home: &Home,
         requested: Option<&DeviceChoice>,
@@ -47,12 +47,12 @@ impl GpuSelection {
         })
     }
 
-    pub const fn count(&self) -> usize {
+    pub(crate) const fn count(&self) -> usize {
         self.indices.len()
     }
 
     /// Returns the options that register a model on these GPUs, for its first use.
-    pub fn register_options(&self) -> RegisterOptions {
+    pub(crate) fn register_options(&self) -> RegisterOptions {
         let device = match self.count() {
             0 => DeviceChoice::Cpu,
             _ => DeviceChoice::Cuda(self.indices.clone()),
@@ -62,7 +62,7 @@ impl GpuSelection {
 
     /// Starts nodes for these models, unless there is no GPU or no model. If they will not prove,
     /// generation may take all the memory.
-    pub fn start(
+    pub(crate) fn start(
         &self,
         out: &Out,
         home: &Home,
@@ -91,7 +91,7 @@ impl GpuSelection {
 }
 
 /// The nodes on this machine's GPUs.
-pub struct LocalGpus {
+pub(crate) struct LocalGpus {
     pub cluster: Arc<LocalCluster>,
     /// Generates and scores on them.
     pub client: ClusterClient,
@@ -99,12 +99,12 @@ pub struct LocalGpus {
 
 impl LocalGpus {
     /// Returns whether a model generates on GPUs. Their nodes prove the others too.
-    pub fn can_generate(model: &ModelFolder) -> bool {
+    pub(crate) fn can_generate(model: &ModelFolder) -> bool {
         model.registered.descriptor.int16().is_some() && remote::has_weights(model)
     }
 
     /// Generates one token, so that the weights are on the GPUs before the first request.
-    pub fn load(&self, out: &Out, model: &ModelFolder) -> Result<(), Failure> {
+    pub(crate) fn load(&self, out: &Out, model: &ModelFolder) -> Result<(), Failure> {
         let name = name_of(model);
         let spinner = out.spinner(format!("loading {name}"));
         let mut dialer = self.client.dialer();
@@ -143,7 +143,7 @@ impl LocalGpus {
     }
 
     /// Completes when the GPUs are lost for good, and the CPU may not take over.
-    pub async fn lost(&self) -> Result<(), Failure> {
+    pub(crate) async fn lost(&self) -> Result<(), Failure> {
         self.cluster.ended().await;
         let message = "the GPUs cannot be opened again; the reason is above";
         Err(anyhow::anyhow!(message)).code(Code::Cluster)

@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 const FILE: &str = "age.key";
 
 /// Returns the path of the key, which may not exist yet.
-pub fn path(home: &Home) -> PathBuf {
+pub(crate) fn path(home: &Home) -> PathBuf {
     home.root().join(FILE)
 }
 
@@ -22,7 +22,7 @@ pub fn path(home: &Home) -> PathBuf {
 ///
 /// # Errors
 /// The file cannot be written, is damaged, or can be read by other users.
-pub fn read_or_create(out: &Out, home: &Home) -> Result<Key, Failure> {
+pub(crate) fn read_or_create(out: &Out, home: &Home) -> Result<Key, Failure> {
     let path = path(home);
     if !path.exists() {
         private_folder(home.root())?;

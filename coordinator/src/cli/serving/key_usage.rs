@@ -23,7 +23,7 @@ type Amounts = [u64; AMOUNTS.len()];
 const SHORT_ID_DIGITS: usize = 8;
 
 /// Runs `key usage` on a state folder, whose server may be running.
-pub fn run(out: &Out, state: &Path, period: &PeriodArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, state: &Path, period: &PeriodArgs) -> Result<(), Failure> {
     let [first, last] = period.days(out)?;
     let folder = state.join("log");
     if !folder.is_dir() {

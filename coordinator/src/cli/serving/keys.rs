@@ -9,7 +9,7 @@ use crate::cli::common::output::Out;
 use obelysk_endpoint::keys::{KeyEntry, NewKey};
 
 /// Runs `key …`.
-pub fn run(out: &Out, home: &Home, command: KeyCommand) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, command: KeyCommand) -> Result<(), Failure> {
     let key_file = |state_args: &StateArgs| {
         super::shared::key_file(&state_folder(home, state_args.state.as_ref()))
     };

@@ -20,7 +20,7 @@ use std::io::BufWriter;
 use std::path::Path;
 
 /// Runs `log …`.
-pub fn run(out: &Out, home: &Home, command: &LogCommand) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, command: &LogCommand) -> Result<(), Failure> {
     let state_folder = |state_args: &StateArgs| state_folder(home, state_args.state.as_ref());
     match command {
         LogCommand::Check {
@@ -81,7 +81,7 @@ pub fn run(out: &Out, home: &Home, command: &LogCommand) -> Result<(), Failure> 
 }
 
 /// Prints why a log, a receipt or an audit report fails as a whole, and returns the rejection.
-pub fn reject(out: &Out, reason: String) -> Failure {
+pub(crate) fn reject(out: &Out, reason: String) -> Failure {
     out.json(&json!({ "holds": false, "reason": reason }));
     out.verdict(false, "failed", format_args!(": {reason}"));
     Failure {

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
 /// Returns the path of the age key: the value of `--identity`, or else the home folder's key.
-pub fn key_file(home: &Home, identity: Option<&Path>) -> PathBuf {
+pub(crate) fn key_file(home: &Home, identity: Option<&Path>) -> PathBuf {
     identity.map_or_else(|| home_key::path(home), Path::to_owned)
 }
 
@@ -21,7 +21,7 @@ pub fn key_file(home: &Home, identity: Option<&Path>) -> PathBuf {
 ///
 /// # Errors
 /// The age key is missing, or is not the log's.
-pub fn unlock(
+pub(crate) fn unlock(
     home: &Home,
     state: &Path,
     identity: Option<&Path>,
@@ -51,7 +51,7 @@ pub fn unlock(
 ///
 /// # Errors
 /// The folder is in use or has a plain log, or the age key cannot be read.
-pub fn ensure_encrypted(
+pub(crate) fn ensure_encrypted(
     out: &Out,
     home: &Home,
     state: &Path,

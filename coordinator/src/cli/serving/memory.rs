@@ -37,14 +37,14 @@ pub(super) struct Workload<'a> {
 
 impl Workload<'_> {
     /// Returns the size of each model's prefix cache, given `--prefix-cache-mb`.
-    pub fn prefix_cache_bytes(&self, megabytes: Option<usize>) -> usize {
+    pub(crate) fn prefix_cache_bytes(&self, megabytes: Option<usize>) -> usize {
         let default = || MemoryBudget::of_node(1).total_bytes() / PREFIX_CACHE_DIVISOR;
         let bytes = megabytes.map_or_else(default, |megabytes| megabytes.saturating_mul(1 << 20));
         bytes / self.generating.len().max(1)
     }
 
     /// Returns the most tokens for which a model has memory.
-    pub fn max_tokens(&self, model: &ServedModel) -> MemoryTokens {
+    pub(crate) fn max_tokens(&self, model: &ServedModel) -> MemoryTokens {
         let generates_here = self.generating.iter().any(|other| other.name == model.name);
         let kv_bytes = MemoryBudget::of_node(1).reserve_bytes();
         let memory = Memory {

@@ -1,28 +1,28 @@
 //! Implements the commands that serve and audit answers: `serve`, `proxy`, `key`, `log`, `audit`
 //! and `relay`.
 
-pub mod args;
-pub mod audit;
-pub mod audit_check;
+pub(crate) mod args;
+pub(crate) mod audit;
+pub(crate) mod audit_check;
 mod backlog;
-pub mod calibrate;
+pub(crate) mod calibrate;
 mod compressing;
 mod gpus;
-pub mod home_key;
+pub(crate) mod home_key;
 mod key_usage;
-pub mod keys;
-pub mod log;
-pub mod log_key;
+pub(crate) mod keys;
+pub(crate) mod log;
+pub(crate) mod log_key;
 mod memory;
 mod nodes;
 mod progress;
 mod prover;
-pub mod proxy;
-pub mod randomness;
-pub mod receipts;
-pub mod relay;
-pub mod serve;
+pub(crate) mod proxy;
+pub(crate) mod randomness;
+pub(crate) mod receipts;
+pub(crate) mod relay;
+pub(crate) mod serve;
 mod shared;
-pub mod stores;
-pub mod upstream;
+pub(crate) mod stores;
+pub(crate) mod upstream;
 mod weights_privacy;

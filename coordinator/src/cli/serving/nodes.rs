@@ -24,7 +24,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// The place where a server's proofs are made.
 #[derive(Clone)]
-pub struct ProvingNodes {
+pub(crate) struct ProvingNodes {
     pub nodes: Arc<dyn Nodes>,
     /// The way to their coordinator, unless they are processes on the CPU.
     pub dialer: Option<Dialer>,
@@ -34,7 +34,7 @@ pub struct ProvingNodes {
 impl ProvingNodes {
     /// Returns the cluster that the arguments name, if they do. Its credential is renewed until the
     /// process ends.
-    pub fn of_cluster(home: &Home, args: &EndpointArgs) -> Result<Option<Self>, Failure> {
+    pub(crate) fn of_cluster(home: &Home, args: &EndpointArgs) -> Result<Option<Self>, Failure> {
         let Some(address) = &args.coordinator else {
             return Ok(None);
         };
@@ -53,7 +53,7 @@ impl ProvingNodes {
     }
 
     /// Returns the nodes on these GPUs, or without any, `count` processes on the CPU.
-    pub fn local(home: &Home, gpus: Option<&LocalGpus>, count: u32) -> Self {
+    pub(crate) fn local(home: &Home, gpus: Option<&LocalGpus>, count: u32) -> Self {
         Self {
             nodes: match gpus {
                 Some(gpus) => gpus.cluster.clone(),

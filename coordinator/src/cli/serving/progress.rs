@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Runs `work` on another thread, and passes the progress that its host receives to `on_progress`.
 /// Returns `None` if it panics.
-pub fn watch<T: Send>(
+pub(crate) fn watch<T: Send>(
     on_progress: &dyn Fn(u8),
     work: impl FnOnce(Arc<ProgressHost>) -> T + Send,
 ) -> Option<T> {
@@ -40,7 +40,7 @@ pub fn watch<T: Send>(
 }
 
 /// Sends the progress of each stage or proof, in percent.
-pub struct ProgressHost {
+pub(crate) struct ProgressHost {
     percents: Sender<Option<u8>>,
     job: Mutex<CurrentJob>,
 }
@@ -55,7 +55,7 @@ struct CurrentJob {
 
 impl ProgressHost {
     /// Returns the id of the latest job that a coordinator has accepted.
-    pub fn job_id(&self) -> Option<[u8; 32]> {
+    pub(crate) fn job_id(&self) -> Option<[u8; 32]> {
         self.job().id
     }
 

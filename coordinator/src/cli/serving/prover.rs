@@ -60,7 +60,7 @@ struct PermittedJobs {
 }
 
 /// Proves batches of answers, one at a time.
-pub struct BatchProver {
+pub(crate) struct BatchProver {
     settings: Arc<Settings>,
     prover: obelysk_sdk::Prover,
     permitted_jobs: BTreeMap<Digest, PermittedJobs>,
@@ -70,7 +70,7 @@ impl BatchProver {
     /// Creates a prover that has up to `max_proving` proofs in flight. The limit is one on the CPU, which
     /// one proof keeps busy, and with hidden weights, where no new permit is taken until the nodes have
     /// responded to the previous job.
-    pub fn new(
+    pub(crate) fn new(
         home: &Home,
         nodes: ProvingNodes,
         models: &[ModelFolder],

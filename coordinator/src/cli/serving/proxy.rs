@@ -8,7 +8,7 @@ use obelysk_runtime::models::model_folder::ModelFolder;
 use std::path::Path;
 
 /// Runs the proxy until it is stopped.
-pub fn run(out: &Out, home: &Home, args: ProxyArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: ProxyArgs) -> Result<(), Failure> {
     let model = trusted_model(home, &args.model)?;
     let listening = match obelysk_proxy::start(args, &model, Some(home.root().join("proxy")), log) {
         Ok(listening) => listening,

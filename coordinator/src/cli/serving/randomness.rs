@@ -29,7 +29,7 @@ const MAX_CHECKPOINT_BYTES: u64 = 64 << 10;
 
 /// The source of a drand round's signature.
 #[derive(Clone, Copy, Default)]
-pub struct SignatureSource<'a> {
+pub(crate) struct SignatureSource<'a> {
     /// URL of a drand server.
     pub server: Option<&'a str>,
     /// The signature itself.
@@ -38,7 +38,7 @@ pub struct SignatureSource<'a> {
 
 /// Returns the bytes that select the sample, and the drand round that they come from, if any. A
 /// round must have been published after `checkpoint` was signed.
-pub fn resolve(
+pub(crate) fn resolve(
     out: &Out,
     randomness_choice: &Randomness,
     source: SignatureSource,
@@ -68,7 +68,7 @@ pub fn resolve(
 
 /// Reads a saved checkpoint file and verifies its signature. Returns its text and its parsed
 /// contents.
-pub fn read_checkpoint(path: &Path, key: &LogKey) -> Result<(String, Checkpoint), Failure> {
+pub(crate) fn read_checkpoint(path: &Path, key: &LogKey) -> Result<(String, Checkpoint), Failure> {
     let invalid_file =
         |reason: &dyn std::fmt::Display| Failure::input(format!("{}: {reason}", path.display()));
     let text = read_bounded_text(path, MAX_CHECKPOINT_BYTES)?;
@@ -78,7 +78,7 @@ pub fn read_checkpoint(path: &Path, key: &LogKey) -> Result<(String, Checkpoint)
 
 /// Rejects a round that was already public when the checkpoint was signed, because the operator
 /// could have tailored the log to it.
-pub fn ensure_round_after_checkpoint(
+pub(crate) fn ensure_round_after_checkpoint(
     round: u64,
     size_and_time: Option<&Checkpoint>,
 ) -> Result<(), Failure> {

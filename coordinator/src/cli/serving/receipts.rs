@@ -16,7 +16,7 @@ use std::path::PathBuf;
 const MAX_FILE_BYTES: u64 = 256 << 20;
 
 /// Runs `log receipts`.
-pub fn run(
+pub(crate) fn run(
     out: &Out,
     files: &[PathBuf],
     key: &LogKey,
@@ -39,7 +39,7 @@ pub fn run(
 }
 
 /// Reads and checks saved responses. `reject` reports one that has no valid receipt.
-pub fn read(
+pub(crate) fn read(
     files: &[PathBuf],
     key: &LogKey,
     reject: &dyn Fn(String) -> Failure,

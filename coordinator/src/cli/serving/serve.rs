@@ -45,7 +45,7 @@ pub(super) fn state_folder(home: &Home, explicit: Option<&PathBuf>) -> PathBuf {
 }
 
 /// Serves until SIGINT or SIGTERM.
-pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let settings: EndpointConfig = match &args.config {
         Some(path) => daemon::read_settings(path)?,
         None => EndpointConfig::default(),

@@ -20,7 +20,7 @@ use obelysk_runtime::models::model_folder::ModelFolder;
 use std::path::PathBuf;
 
 /// The environment variable with the upstream's API key.
-pub const KEY_VARIABLE: &str = obelysk_coordinator::local_cluster::UPSTREAM_KEY_VARIABLE;
+pub(crate) const KEY_VARIABLE: &str = obelysk_coordinator::local_cluster::UPSTREAM_KEY_VARIABLE;
 /// Maximum size of a key file, far above any real key.
 const MAX_KEY_BYTES: u64 = 16 << 10;
 /// The prompt of the trial answer that `serve` asks for before it starts.
@@ -29,11 +29,11 @@ const TRIAL_PROMPT: &str = "Tell a short story about a lighthouse keeper.";
 const TRIAL_TOKENS: usize = 32;
 /// The largest tolerance that means anything: it admits tokens that are 55 times less likely than
 /// the model's choice.
-pub const MAX_USEFUL_TOLERANCE: f64 = 4.0;
+pub(crate) const MAX_USEFUL_TOLERANCE: f64 = 4.0;
 
 /// Options that name an inference engine that is already running.
 #[derive(Debug, Args)]
-pub struct UpstreamArgs {
+pub(crate) struct UpstreamArgs {
     /// Address of a llama.cpp, vLLM or SGLang server that runs the model, such as
     /// `http://127.0.0.1:8080`. It generates the answers, which then verify with `--tolerance`.
     #[arg(long, value_name = "URL")]
@@ -51,7 +51,7 @@ pub struct UpstreamArgs {
 
 /// Values of `--upstream-engine`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum EngineArg {
+pub(crate) enum EngineArg {
     /// `llama-server`.
     #[value(name = "llama.cpp", alias = "llama-cpp", alias = "llamacpp")]
     LlamaCpp,
@@ -73,7 +73,7 @@ impl From<EngineArg> for Engine {
 
 impl UpstreamArgs {
     /// Returns whether there is an upstream.
-    pub const fn is_given(&self) -> bool {
+    pub(crate) const fn is_given(&self) -> bool {
         self.upstream.is_some()
     }
 
@@ -81,7 +81,7 @@ impl UpstreamArgs {
     ///
     /// # Errors
     /// Fails if the key file cannot be read or is empty.
-    pub fn options(&self) -> Result<Option<UpstreamOptions>, Failure> {
+    pub(crate) fn options(&self) -> Result<Option<UpstreamOptions>, Failure> {
         let Some(url) = &self.upstream else {
             return Ok(None);
         };
@@ -128,7 +128,7 @@ fn failure(error: UpstreamError) -> Failure {
 ///
 /// # Errors
 /// Names the reason why they cannot.
-pub fn check_supported(model: &ModelFolder) -> Result<(), Failure> {
+pub(crate) fn check_supported(model: &ModelFolder) -> Result<(), Failure> {
     check_model(&model.registered).map_err(|error| {
         let name = name_of(model);
         Failure::input(format!("`{name}` cannot have an upstream: {error}"))
@@ -139,7 +139,7 @@ pub fn check_supported(model: &ModelFolder) -> Result<(), Failure> {
 ///
 /// # Errors
 /// Fails if the upstream cannot be used.
-pub async fn connect(
+pub(crate) async fn connect(
     out: &Out,
     options: &UpstreamOptions,
     model: &ServedModel,
@@ -159,7 +159,7 @@ pub async fn connect(
 ///
 /// # Errors
 /// Fails if the upstream or the cluster fails, or the question is too long for the model.
-pub async fn score_answer(
+pub(crate) async fn score_answer(
     progress: &dyn Stage,
     upstream: &Upstream,
     model: &ServedModel,
@@ -196,7 +196,7 @@ pub async fn score_answer(
 ///
 /// # Errors
 /// As [`connect`], or if the answer shows that the upstream runs another model.
-pub async fn start(
+pub(crate) async fn start(
     out: &Out,
     options: &UpstreamOptions,
     models: &[ServedModel],

@@ -9,7 +9,7 @@ use obelysk_runtime::proving::hidden::{HiddenError, ProofCounter};
 use std::sync::Arc;
 
 /// What decides whether a model's weights are a secret.
-pub struct Publicity<'a> {
+pub(crate) struct Publicity<'a> {
     pub home: &'a Home,
     /// The models that the operator declares public, by their names or as they are given to `--model`.
     pub declared: Vec<String>,
@@ -19,7 +19,7 @@ pub struct Publicity<'a> {
 
 impl Publicity<'_> {
     /// Returns whether the proofs of the model that was opened as `given` would reveal a secret.
-    pub fn is_private(&self, given: &str, model: &ModelFolder) -> bool {
+    pub(crate) fn is_private(&self, given: &str, model: &ModelFolder) -> bool {
         let is_declared = |name: &String| name == given || *name == name_of(model);
         !model.registered.has_hidden_weights()
             && !self.declared.iter().any(is_declared)
@@ -28,7 +28,7 @@ impl Publicity<'_> {
 }
 
 /// Returns the limit on a model's proofs, if it has hidden weights.
-pub fn proof_budget(model: &ModelFolder) -> Option<ProofBudget> {
+pub(crate) fn proof_budget(model: &ModelFolder) -> Option<ProofBudget> {
     let counter = ProofCounter::for_model(model)?;
     let (path, id) = (model.path.clone(), model.id);
     Some(Arc::new(move || {

@@ -1,4 +1,4 @@
-//! Tests `obelysk autoscale` with the provider whose machines are local processes.
+//! Tests `obelysk cluster autoscale` with the provider whose machines are local processes.
 
 mod simulation;
 mod supply;

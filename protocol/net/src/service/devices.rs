@@ -55,9 +55,6 @@ pub enum StageMode {
     Stages,
     /// The CPU generates.
     Cpu,
-    /// A mode that this program does not know.
-    #[serde(other)]
-    Other,
 }
 
 /// A node's report on its generation stage for one model.
@@ -108,7 +105,7 @@ impl fmt::Display for StageReport {
         match self.mode {
             StageMode::TensorParallel => write!(f, " tensor-parallel on {gpus}")?,
             StageMode::Stages if self.gpus > 1 => write!(f, " in stages on {gpus}")?,
-            StageMode::Stages | StageMode::Other => write!(f, " on {gpus}")?,
+            StageMode::Stages => write!(f, " on {gpus}")?,
             StageMode::Cpu => f.write_str(" on the CPU")?,
         }
         self.reason.iter().try_for_each(|why| write!(f, ": {why}"))

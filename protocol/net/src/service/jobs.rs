@@ -74,9 +74,6 @@ pub enum JobKind {
     Wrap,
     /// It registers and publishes a model.
     Register,
-    /// A kind that this program does not know.
-    #[serde(other)]
-    Other,
 }
 
 impl JobKind {
@@ -88,7 +85,6 @@ impl JobKind {
             Self::Compress => "compress",
             Self::Wrap => "wrap",
             Self::Register => "register",
-            Self::Other => "other",
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Service streams: QUIC streams for cluster features that the messages of wire version 1 do not
-//! cover.
+//! Service streams: QUIC streams for cluster features that the wire's messages do not cover.
 //!
 //! A stream begins with `OBLS` and a service's name, padded with zeros to the size of a frame
 //! header. The coordinator accepts or refuses it in one frame. Each frame is a JSON header and a raw
@@ -54,7 +53,9 @@ pub enum ServiceError {
     #[error(transparent)]
     Transport(#[from] TransportError),
     /// The coordinator does not have the service.
-    #[error("the coordinator does not have the service `{0}`; upgrade it to this release")]
+    #[error(
+        "the coordinator does not have the service `{0}`; install the same release on both machines"
+    )]
     Unsupported(String),
     /// The peer violated the service's protocol.
     #[error("the peer sent an invalid frame ({0}); install the same release on both machines")]
@@ -166,14 +167,7 @@ pub async fn open(
         .await
         .map_err(|_| timed_out)?
     {
-        Err(ServiceError::Transport(error)) => Err(match with_close_reason(connection, error) {
-            // A coordinator without services closes a client's connection, complaining about the
-            // magic.
-            TransportError::Lost(reason) if reason.starts_with("frame starts with") => {
-                ServiceError::Unsupported(name.to_owned())
-            }
-            error => error.into(),
-        }),
+        Err(ServiceError::Transport(error)) => Err(with_close_reason(connection, error).into()),
         opened => opened,
     }
 }

@@ -68,11 +68,8 @@ pub enum Obstacle {
         /// The error message.
         error: String,
     },
-    /// The node's release cannot do this work.
-    ReleaseTooOld,
-    /// A reason that this program does not know.
-    #[serde(other)]
-    Other,
+    /// The node has not offered to generate.
+    NoStages,
 }
 
 impl Obstacle {
@@ -90,8 +87,7 @@ impl Obstacle {
             Self::TooLittleGpuMemory { .. } => "too_little_gpu_memory",
             Self::OutOfMemory => "out_of_memory",
             Self::StageFailed { .. } => "stage_failed",
-            Self::ReleaseTooOld => "release_too_old",
-            Self::Other => "other",
+            Self::NoStages => "no_stages",
         }
     }
 
@@ -133,8 +129,7 @@ impl Obstacle {
             ),
             Self::OutOfMemory => "it ran out of memory in a recent job".to_owned(),
             Self::StageFailed { error } => error.clone(),
-            Self::ReleaseTooOld => "its release is too old for this work".to_owned(),
-            Self::Other => "it has a problem that this release does not know".to_owned(),
+            Self::NoStages => "it has not offered to generate".to_owned(),
         }
     }
 
@@ -160,8 +155,7 @@ impl Obstacle {
             Self::TooLittleGpuMemory { .. } => {
                 "join several GPUs with `--split`, remove `--gpu-only`, or use fewer tokens at once"
             }
-            Self::ReleaseTooOld => "upgrade it",
-            Self::Other => "see its log",
+            Self::NoStages => "see its log",
         }
     }
 
@@ -233,7 +227,6 @@ pub enum Fitness {
     Faulty,
     /// There is no such work, or no evidence either way. The node counts as supply.
     #[default]
-    #[serde(other)]
     Unknown,
 }
 
@@ -373,7 +366,7 @@ pub struct Overview {
     /// Whether any work is queued, or was within `scale_settle_s`.
     pub has_demand: bool,
     /// The most nodes that one kind of work needs beyond the permanent ones that can do it. A
-    /// *permanent* node is one that `obelysk autoscale` did not start.
+    /// *permanent* node is one that `obelysk cluster autoscale` did not start.
     pub uncovered_nodes: u32,
     /// Number of permanent nodes that are expected to reconnect after a change of leader.
     pub returning_nodes: u32,
@@ -406,7 +399,6 @@ pub enum FailureCause {
     /// No node had enough memory for it. A smaller job may succeed now.
     TooLittleMemory,
     /// Anything else.
-    #[serde(other)]
     Other,
 }
 
@@ -560,7 +552,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_has_these_bytes_and_tolerates_later_releases() {
+    fn a_report_has_these_bytes() {
         let model = "07".repeat(32);
         let golden = format!(
             r#"{{"report":{{"fixed_models":null,"obstacles":{{"{model}":{{"cause":"disk_full","needed_bytes":5}}}},"is_gpu_only":false}}}}"#
@@ -573,12 +565,6 @@ mod tests {
         };
         let report = with_obstacle(Obstacle::DiskFull { needed_bytes: 5 });
         assert_eq!(serde_json::to_string(&report).unwrap(), golden);
-        let later = golden
-            .replace("disk_full", "flooded")
-            .replace("is_gpu_only", "is_wet");
-        assert_eq!(
-            serde_json::from_str::<Request>(&later).unwrap(),
-            with_obstacle(Obstacle::Other)
-        );
+        assert_eq!(serde_json::from_str::<Request>(&golden).unwrap(), report);
     }
 }

@@ -13,8 +13,8 @@ use crate::usage::format_bytes;
 
 /// The service's name.
 pub const SERVICE: &str = "taskjobs/1";
-/// The name under which a node opens the task service if it measures its tasks, and verifies each gate proof
-/// before it returns it. The payload of its `Made` is then a [`Spent`].
+/// The name under which a node opens the task service. The payload of its `Made` is a [`Spent`]. It verifies
+/// each gate proof before it returns it.
 pub const NODE_SERVICE: &str = "tasks/3";
 /// Maximum size of that payload.
 pub const MAX_SPENT_BYTES: u64 = 256;
@@ -68,7 +68,7 @@ impl TaskNeeds {
 }
 
 /// An input of a step.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Input {
     /// Existing data in the coordinator's store.
@@ -83,7 +83,7 @@ pub enum Input {
 }
 
 /// A task whose inputs may not exist yet.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
     /// A description for messages: "quantising layer 3".
     pub label: String,
@@ -232,7 +232,7 @@ pub struct Progress {
 }
 
 /// The end of a graph.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     /// All steps are decided.

@@ -20,7 +20,7 @@ pub const MAX_INPUTS: usize = 4096;
 /// Maximum number of outputs of a task. Encoding a segment for a joint tree has the most, 17.
 pub const MAX_OUTPUTS: usize = 32;
 
-/// The epoch (lease number) under which a node uploads task outputs, which belong to no lease.
+/// The epoch (lease number) under which a node uploads task outputs, which are no group's results.
 pub const TASK_EPOCH: u64 = 0;
 
 /// The digest of a [`Task`].
@@ -110,7 +110,6 @@ pub enum Cause {
     /// A server outside the cluster.
     Source,
     /// The node's disk, software or connection.
-    #[serde(other)]
     Node,
 }
 
@@ -197,8 +196,6 @@ pub struct Worker {
     pub name: String,
     /// The node's latest report.
     pub resources: Resources,
-    /// The task that the node is running, which may belong to any run.
-    pub running: Option<TaskId>,
 }
 
 impl Worker {

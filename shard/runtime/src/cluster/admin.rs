@@ -11,7 +11,7 @@ use obelysk_net::error::TransportError;
 use obelysk_net::identity::{Credential, send_request_within};
 use obelysk_net::leader::Contact;
 use obelysk_net::models::ModelManifest;
-use obelysk_net::service::{Dialer, ServiceError, catalog};
+use obelysk_net::service::{Dialer, catalog};
 use obelysk_net::transport::quinn::Connection;
 use obelysk_net::transport::{CLOSE_DONE, FileSource, MemorySource, offer};
 use obelysk_wire::{BlobRef, MAX_CONTROL_BYTES, Message, ModelEntry, ModelPublish, ModelsAfter};
@@ -95,12 +95,8 @@ pub fn push_model(
         // find it by its id.
         let name = name_of(model);
         if catalog::is_valid_name(&name) {
-            match catalog::set_name(&mut dialer(&credential)?, model.id, &name).await {
-                Err(error @ ServiceError::Unsupported(_)) => {
-                    host.note(&format!("clients cannot fetch `{name}` by name: {error}"))
-                }
-                result => result.map_err(ClusterError::from)?,
-            }
+            let named = catalog::set_name(&mut dialer(&credential)?, model.id, &name).await;
+            named.map_err(ClusterError::from)?;
         }
         copies::wait_for_majority(host, dialer(&credential)?).await;
         leader.connection.close(CLOSE_DONE, b"done");

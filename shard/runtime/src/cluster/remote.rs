@@ -19,7 +19,7 @@ use obelysk_net::CoordinatorAddress;
 use obelysk_net::service::generate::{self, DraftSource, Prompt, Request, Update};
 use obelysk_net::service::masks::{MaskSource, NextMask};
 use obelysk_net::service::score::{self, TooFar};
-use obelysk_net::service::{Dialer, ServiceError, catalog};
+use obelysk_net::service::{Dialer, catalog};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::lists::ListsError;
 use obelysk_protocol::circuit::segment_count;
@@ -374,9 +374,6 @@ fn open_published_with(
             "the coordinator has no model `{name}`; it has {}",
             names.join(", ")
         )),
-        Err(error @ ServiceError::Unsupported(_)) => {
-            host.note(&format!("`{name}` cannot be fetched by name: {error}"))
-        }
         Err(error) => return Err(ClusterError::Service(error).into()),
     }
     Ok(None)

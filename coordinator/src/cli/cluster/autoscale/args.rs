@@ -1,4 +1,4 @@
-//! Defines the arguments of `obelysk autoscale`.
+//! Defines the arguments of `obelysk cluster autoscale`.
 
 use crate::cli::cluster::args::{AdminArgs, parse_seconds};
 use crate::cli::common::exit::Failure;
@@ -10,11 +10,11 @@ use std::time::Duration;
 const MAX_START_TIMEOUT_S: u64 = 31 * 86_400;
 
 /// The most nodes that one machine can run.
-pub const MAX_NODES_PER_MACHINE: u32 = 64;
+pub(crate) const MAX_NODES_PER_MACHINE: u32 = 64;
 
 /// Arguments of `autoscale`.
 #[derive(Debug, Args)]
-pub struct AutoscaleArgs {
+pub(crate) struct AutoscaleArgs {
     /// Shell command that manages machines. It is run with `list`, `start NAME` or `stop NAME`
     /// appended; see deploy/autoscale for Kubernetes, Nomad, Slurm, SkyPilot, RunPod and Vast.ai.
     #[arg(long, value_name = "CMD")]
@@ -54,7 +54,7 @@ pub struct AutoscaleArgs {
 
 impl AutoscaleArgs {
     /// Validates the limits and returns them.
-    pub fn limits(&self) -> Result<Limits, Failure> {
+    pub(crate) fn limits(&self) -> Result<Limits, Failure> {
         if self.min > self.max {
             return Err(Failure::input("--min must not exceed --max"));
         }

@@ -1,7 +1,7 @@
-//! Implements `obelysk autoscale`: observes the cluster and the provider, and carries out the
+//! Implements `obelysk cluster autoscale`: observes the cluster and the provider, and carries out the
 //! decisions of the [`Autoscaler`].
 
-pub mod args;
+pub(crate) mod args;
 mod provider;
 
 use super::admin_client::{AdminClient, load_admin_credential};
@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// Scales until SIGINT or SIGTERM. The machines keep running afterwards.
-pub fn run(out: &Out, home: &Home, args: &AutoscaleArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &AutoscaleArgs) -> Result<(), Failure> {
     let limits = args.limits()?;
     let cluster = load_admin_credential(home, &args.admin)?.cluster;
     let prefix = machine_prefix(cluster);

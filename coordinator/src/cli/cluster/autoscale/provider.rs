@@ -20,11 +20,11 @@ const MAX_QUOTED_BYTES: usize = 1000;
 
 /// A provider's shell command.
 #[derive(Clone)]
-pub struct Provider(pub String);
+pub(crate) struct Provider(pub String);
 
 impl Provider {
     /// Returns the names of the machines that exist.
-    pub async fn list(&self) -> Result<BTreeSet<String>> {
+    pub(crate) async fn list(&self) -> Result<BTreeSet<String>> {
         let output = self.run("list", "", LIST_TIMEOUT).await?;
         if output.metadata()?.len() > MAX_OUTPUT_BYTES {
             bail!(
@@ -39,14 +39,14 @@ impl Provider {
     }
 
     /// Starts a machine that joins with `token`.
-    pub async fn start(&self, name: &str, token: &str, timeout: Duration) -> Result<()> {
+    pub(crate) async fn start(&self, name: &str, token: &str, timeout: Duration) -> Result<()> {
         self.run(&format!("start {name}"), token, timeout)
             .await
             .map(drop)
     }
 
     /// Stops a machine.
-    pub async fn stop(&self, name: &str) -> Result<()> {
+    pub(crate) async fn stop(&self, name: &str) -> Result<()> {
         self.run(&format!("stop {name}"), "", STOP_TIMEOUT)
             .await
             .map(drop)

@@ -12,7 +12,7 @@ use obelysk_coordinator_server::STANDALONE_REFUSAL;
 use obelysk_wire::{Message, NodesAfter};
 
 /// Runs `coordinator alive`.
-pub fn run(
+pub(crate) fn run(
     out: &Out,
     home: &Home,
     address: &str,

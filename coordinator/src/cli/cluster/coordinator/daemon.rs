@@ -36,7 +36,7 @@ use std::time::Duration;
 const FAILED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves until SIGINT or SIGTERM.
-pub fn run(out: &Out, home: &Home, args: ServeArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: ServeArgs) -> Result<(), Failure> {
     let (config, state_folder) = load_config(home, &args)?;
     // This lock is held until exit, so that only one process uses the state folder.
     let identity_files = FileStorage::open(&state_folder)?;
@@ -81,7 +81,7 @@ pub fn run(out: &Out, home: &Home, args: ServeArgs) -> Result<(), Failure> {
 }
 
 /// Joins an existing Raft group of coordinators, and serves until SIGINT or SIGTERM.
-pub fn join(out: &Out, home: &Home, args: CoordinatorJoinArgs) -> Result<(), Failure> {
+pub(crate) fn join(out: &Out, home: &Home, args: CoordinatorJoinArgs) -> Result<(), Failure> {
     let CoordinatorJoinArgs { admin, serve: args } = args;
     let (config, state_folder) = load_config(home, &args)?;
     // Check the models before joining, so that the cluster never waits for a coordinator that
@@ -240,7 +240,7 @@ fn missing_peer_listen_error(state_folder: &Path) -> Failure {
 
 /// Opens the configured blob store. The exit code distinguishes invalid settings from a failure of
 /// the store.
-pub async fn open_blob_store(config: &CoordinatorConfig) -> Result<Blobs, Failure> {
+pub(crate) async fn open_blob_store(config: &CoordinatorConfig) -> Result<Blobs, Failure> {
     config.open_store().await.map_err(store_failure)
 }
 
@@ -257,7 +257,7 @@ fn store_failure(error: BlobError) -> Failure {
 }
 
 /// Sets the blob store: the argument, else the setting, else a folder in the state folder.
-pub fn select_store(
+pub(crate) fn select_store(
     config: &mut CoordinatorConfig,
     argument: Option<&str>,
     state_folder: &Path,
@@ -506,7 +506,9 @@ fn exit_if_shutdown_hangs(reason: String) {
 }
 
 /// Reads a settings file.
-pub fn read_settings<T: serde::de::DeserializeOwned>(path: &std::path::Path) -> Result<T, Failure> {
+pub(crate) fn read_settings<T: serde::de::DeserializeOwned>(
+    path: &std::path::Path,
+) -> Result<T, Failure> {
     let settings_error = |e: &dyn std::fmt::Display| {
         Failure::input(format!("settings file {}: {e}", path.display()))
     };

@@ -25,7 +25,7 @@ const MIN_PACKET_BYTES: usize = 21;
 /// Refuses to create a cluster if coordinators expect a member at `peer_listen`, or if one answers
 /// at any of the `others`. Neither sign can be authenticated without the lost keys, so they only
 /// ever prevent a first start.
-pub async fn check_no_cluster_exists(
+pub(crate) async fn check_no_cluster_exists(
     state_folder: &Path,
     peer_listen: Option<SocketAddr>,
     others: &[String],
@@ -73,7 +73,7 @@ async fn listen_for_members(address: SocketAddr) -> Option<String> {
 
 /// Returns the id of the member that has this coordinator's addresses, which a join replaces.
 /// Refuses if the leader is of a release that would leave that member its vote.
-pub async fn find_former_self(
+pub(crate) async fn find_former_self(
     client: &AdminClient,
     addresses: &ReplicaAddresses,
 ) -> Result<Option<String>, Failure> {

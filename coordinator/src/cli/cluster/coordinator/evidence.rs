@@ -12,7 +12,7 @@ use obelysk_net::engine::{Checker as _, Verdict};
 use std::path::Path;
 
 /// Runs `coordinator evidence`.
-pub fn run(out: &Out, home: &Home, args: &EvidenceArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &EvidenceArgs) -> Result<(), Failure> {
     match (&args.judge, &args.model) {
         (Some(case), Some(model)) => recheck(out, home, case, model),
         _ => list(

@@ -1,11 +1,11 @@
 //! Implements `obelysk coordinator`, which runs a coordinator and manages those of a cluster.
 
 mod admin_key;
-pub mod alive;
-pub mod daemon;
+pub(crate) mod alive;
+pub(crate) mod daemon;
 mod empty_folder;
-pub mod evidence;
-pub mod raft_membership;
-pub mod recovery;
-pub mod referee;
+pub(crate) mod evidence;
+pub(crate) mod raft_membership;
+pub(crate) mod recovery;
+pub(crate) mod referee;
 mod registrar;

@@ -15,7 +15,7 @@ use obelysk_wire::{KeptGet, Message, PeerLead, PeerRemove, Peers, PeersGet};
 use std::collections::BTreeMap;
 
 /// Runs `coordinator members`.
-pub fn members(out: &Out, home: &Home, admin: &AdminArgs) -> Result<(), Failure> {
+pub(crate) fn members(out: &Out, home: &Home, admin: &AdminArgs) -> Result<(), Failure> {
     runtime()?.block_on(async {
         // This must also work without a quorum, which is when it is needed most.
         let admin_client = AdminClient::open_any(home, admin).await?;
@@ -108,14 +108,14 @@ async fn fetch_storage(admin_client: &AdminClient, membership: &Peers) -> BTreeM
 }
 
 /// Runs `coordinator remove`.
-pub fn remove(out: &Out, home: &Home, id: &str, admin: &AdminArgs) -> Result<(), Failure> {
+pub(crate) fn remove(out: &Out, home: &Home, id: &str, admin: &AdminArgs) -> Result<(), Failure> {
     send_member_request(out, home, id, admin, |id| {
         Message::PeerRemove(PeerRemove { id })
     })
 }
 
 /// Runs `coordinator transfer`.
-pub fn transfer(out: &Out, home: &Home, id: &str, admin: &AdminArgs) -> Result<(), Failure> {
+pub(crate) fn transfer(out: &Out, home: &Home, id: &str, admin: &AdminArgs) -> Result<(), Failure> {
     send_member_request(out, home, id, admin, |id| {
         Message::PeerLead(PeerLead { id })
     })
@@ -146,7 +146,7 @@ fn send_member_request(
 }
 
 /// Returns the Raft membership as seen by the connected coordinator.
-pub async fn fetch_membership(admin_client: &AdminClient) -> Result<Peers, Failure> {
+pub(crate) async fn fetch_membership(admin_client: &AdminClient) -> Result<Peers, Failure> {
     match admin_client
         .request(Message::PeersGet(PeersGet { unix_s: unix_now() }))
         .await?

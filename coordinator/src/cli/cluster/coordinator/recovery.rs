@@ -17,7 +17,7 @@ use std::path::PathBuf;
 
 /// Arguments of `coordinator backup`.
 #[derive(Debug, Args)]
-pub struct BackupArgs {
+pub(crate) struct BackupArgs {
     /// Folder to create or update. Keep it secret: it gives control of the cluster.
     pub folder: PathBuf,
     /// The admin credential.
@@ -27,7 +27,7 @@ pub struct BackupArgs {
 
 /// Arguments of `coordinator restore`.
 #[derive(Debug, Args)]
-pub struct RestoreArgs {
+pub(crate) struct RestoreArgs {
     /// Folder that `coordinator backup` wrote.
     pub backup: PathBuf,
     /// The coordinator's settings file, from which its blob store is read.
@@ -43,7 +43,7 @@ pub struct RestoreArgs {
 
 /// Arguments of `coordinator recover`.
 #[derive(Debug, Args)]
-pub struct RecoverArgs {
+pub(crate) struct RecoverArgs {
     /// The coordinator's state folder [default: `coordinator` in the home folder].
     #[arg(long, value_name = "DIR")]
     pub state: Option<PathBuf>,
@@ -92,7 +92,7 @@ impl RecoverArgs {
 }
 
 /// Runs `coordinator backup`.
-pub fn backup(out: &Out, home: &Home, args: &BackupArgs) -> Result<(), Failure> {
+pub(crate) fn backup(out: &Out, home: &Home, args: &BackupArgs) -> Result<(), Failure> {
     let admin = load_admin_credential(home, &args.admin)?;
     let default = admin_file(&home.root().join("coordinator"));
     let key_file = args
@@ -129,7 +129,7 @@ pub fn backup(out: &Out, home: &Home, args: &BackupArgs) -> Result<(), Failure> 
 }
 
 /// Runs `coordinator restore`.
-pub fn restore(out: &Out, home: &Home, args: &RestoreArgs) -> Result<(), Failure> {
+pub(crate) fn restore(out: &Out, home: &Home, args: &RestoreArgs) -> Result<(), Failure> {
     let mut config: CoordinatorConfig = args
         .config
         .as_deref()
@@ -160,7 +160,7 @@ pub fn restore(out: &Out, home: &Home, args: &RestoreArgs) -> Result<(), Failure
 }
 
 /// Runs `coordinator recover`.
-pub fn recover(out: &Out, home: &Home, args: &RecoverArgs) -> Result<(), Failure> {
+pub(crate) fn recover(out: &Out, home: &Home, args: &RecoverArgs) -> Result<(), Failure> {
     let lock = args.lock_folder(home)?;
     let summary = runtime()?
         .block_on(recovery::recover(&lock, args.keep()))

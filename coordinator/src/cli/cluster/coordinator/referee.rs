@@ -20,7 +20,7 @@ const BUDGET_BYTES: u64 = 1 << 30;
 
 /// Builds the referee for the models that have local weights and are small enough, or returns
 /// `None` if there are none.
-pub fn build_engine(out: &Out, models: Vec<ModelFolder>) -> Option<Arc<dyn Engine>> {
+pub(crate) fn build_engine(out: &Out, models: Vec<ModelFolder>) -> Option<Arc<dyn Engine>> {
     let with_weights = models
         .into_iter()
         .filter(|model| model.path.join("descriptor.bin").is_file());

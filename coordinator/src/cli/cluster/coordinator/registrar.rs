@@ -10,7 +10,7 @@ use obelysk_sdk::ClusterRegisterOptions;
 use std::path::PathBuf;
 
 /// Registers as an administrator of this coordinator.
-pub struct OwnRegistrar {
+pub(crate) struct OwnRegistrar {
     pub home: PathBuf,
     pub address: String,
     pub admin: PathBuf,

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 /// Subcommands of `job`.
 #[derive(Debug, Subcommand)]
-pub enum JobCommand {
+pub(crate) enum JobCommand {
     /// List jobs that are in progress or finished recently: a client's own, or everyone's for an
     /// administrator.
     List {
@@ -62,7 +62,7 @@ pub enum JobCommand {
 
 /// Arguments of `job fetch`.
 #[derive(Debug, Args)]
-pub struct FetchArgs {
+pub(crate) struct FetchArgs {
     /// Job id, or a unique prefix of it.
     pub id: String,
     /// Proof file to write.

@@ -1,4 +1,4 @@
-//! Implements `obelysk job fetch`. Everything that it prints about the proof comes from the
+//! Implements `obelysk cluster job fetch`. Everything that it prints about the proof comes from the
 //! verifier, because the coordinator could return the proof of another text.
 
 use super::args::FetchArgs;
@@ -15,7 +15,7 @@ use obelysk_sdk::{FetchedProof, Model};
 use std::time::Duration;
 
 /// Runs `job fetch`.
-pub fn run(out: &Out, home: &Home, args: &FetchArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &FetchArgs) -> Result<(), Failure> {
     let cluster = args.access.cluster(out, home)?;
     let job = cluster.job(&args.id)?;
     require_fetchable(&job).map_err(obelysk_sdk::Error::from)?;

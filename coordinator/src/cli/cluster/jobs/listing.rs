@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 const MAX_FINISHED_LISTED: usize = 20;
 
 /// A job to print.
-pub struct ListedJob {
+pub(crate) struct ListedJob {
     /// The job's basic fields, which every release reports.
     entry: JobEntry,
     /// Its owner and the rest, which a coordinator without the jobs service does not report.
@@ -41,7 +41,7 @@ impl From<JobStatus> for ListedJob {
 
 impl ListedJob {
     /// Takes the estimate of the remaining time from the administrator's list.
-    pub fn add_time_left(&mut self, entries: &[JobEntry]) {
+    pub(crate) fn add_time_left(&mut self, entries: &[JobEntry]) {
         let entry = entries.iter().find(|entry| entry.job == self.entry.job);
         if let Some(entry) = entry.filter(|_| !is_finished(&self.entry)) {
             self.entry.left_ms = entry.left_ms;
@@ -49,7 +49,7 @@ impl ListedJob {
     }
 
     /// Returns the job as JSON. A cancelled job has the state `failed`, as in every release.
-    pub fn json(&self) -> Value {
+    pub(crate) fn json(&self) -> Value {
         let status = self.status.as_ref();
         let mut value = job_json(&self.entry);
         if let Some(status) = status {
@@ -80,7 +80,7 @@ impl ListedJob {
     }
 
     /// Describes the job's progress, the reason why it failed, or its duration and proof size.
-    pub fn summary(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         let job = &self.entry;
         let kind = match self.kind() {
             JobKind::Prove => String::new(),
@@ -126,7 +126,7 @@ impl ListedJob {
 }
 
 /// Prints the result of `job list`. Unfinished jobs must come first.
-pub fn print(out: &Out, jobs: &[ListedJob], all: bool) {
+pub(crate) fn print(out: &Out, jobs: &[ListedJob], all: bool) {
     out.json(&jobs.iter().map(ListedJob::json).collect::<Vec<_>>());
     if jobs.is_empty() {
         out.line("no jobs yet; submit one with `obelysk prove --coordinator ADDRESS`");

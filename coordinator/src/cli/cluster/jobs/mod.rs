@@ -1,7 +1,7 @@
-//! Implements `obelysk job`, with which a client manages its own jobs and an administrator
+//! Implements `obelysk cluster job`, with which a client manages its own jobs and an administrator
 //! everyone's. `job show` and `job logs` are in `monitor`.
 
-pub mod args;
+pub(crate) mod args;
 mod fetch;
 pub(super) mod listing;
 
@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Runs `job …`.
-pub fn run(out: &Out, home: &Home, command: JobCommand) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, command: JobCommand) -> Result<(), Failure> {
     match command {
         JobCommand::List { all, access } => {
             listing::print(out, &list(out, home, &access)?, all);

@@ -5,7 +5,7 @@ use clap::Args;
 
 /// Arguments of `status`.
 #[derive(Debug, Args)]
-pub struct StatusArgs {
+pub(crate) struct StatusArgs {
     /// Admin credentials.
     #[command(flatten)]
     pub admin: AdminArgs,
@@ -13,7 +13,7 @@ pub struct StatusArgs {
 
 /// Arguments of `top`.
 #[derive(Debug, Args)]
-pub struct TopArgs {
+pub(crate) struct TopArgs {
     /// Refresh interval in seconds (1 to 5).
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=5))]
     pub interval: u64,

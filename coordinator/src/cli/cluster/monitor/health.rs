@@ -24,7 +24,7 @@ const CLOCK_WARNING_S: u64 = MAX_SKEW_S / 5;
 const OVERVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Fetches the overview once.
-pub async fn fetch_overview(admin: &AdminClient, request: &Request) -> Option<Overview> {
+pub(crate) async fn fetch_overview(admin: &AdminClient, request: &Request) -> Option<Overview> {
     let mut watch = ServiceWatch::new(SERVICE);
     let overview = tokio::time::timeout(OVERVIEW_TIMEOUT, watch.request(admin, request)).await;
     watch.close().await;
@@ -33,7 +33,7 @@ pub async fn fetch_overview(admin: &AdminClient, request: &Request) -> Option<Ov
 
 /// The health details that supplement a cluster's totals.
 #[derive(Debug, Default)]
-pub struct Health {
+pub(crate) struct Health {
     pub overview: Option<Overview>,
     /// The number of cancelled jobs, which the totals count as failed.
     cancelled_jobs: u32,
@@ -42,7 +42,7 @@ pub struct Health {
 }
 
 impl Health {
-    pub fn new(status: &Status, jobs: &[JobEntry], overview: Option<Overview>) -> Self {
+    pub(crate) fn new(status: &Status, jobs: &[JobEntry], overview: Option<Overview>) -> Self {
         let mut problems = Vec::new();
         match &overview {
             Some(overview) => {
@@ -70,7 +70,7 @@ impl Health {
     }
 
     /// Returns the names of the jobs' states, and the number of jobs in each.
-    pub fn job_counts(&self, status: &Status) -> (Vec<&'static str>, Vec<u32>) {
+    pub(crate) fn job_counts(&self, status: &Status) -> (Vec<&'static str>, Vec<u32>) {
         let mut names = JobState::ALL.map(JobState::name).to_vec();
         let mut counts = status.jobs.to_vec();
         counts[JobState::Failed as usize] -= self.cancelled_jobs;
@@ -80,7 +80,7 @@ impl Health {
     }
 
     /// Describes how many coordinators are alive, and how many more may be lost.
-    pub fn margin(&self) -> Option<String> {
+    pub(crate) fn margin(&self) -> Option<String> {
         let overview = self.overview.as_ref()?;
         let live = voters(overview).filter(|member| member.live).count();
         let spare = match overview.margin {
@@ -92,13 +92,13 @@ impl Health {
     }
 
     /// Describes the leader's blob store and disk.
-    pub fn storage(&self) -> Option<String> {
+    pub(crate) fn storage(&self) -> Option<String> {
         let coordinators = &self.overview.as_ref()?.coordinators;
         describe_storage(&coordinators.iter().find(|member| member.leads)?.storage)
     }
 
     /// Describes the GPUs, if there are any.
-    pub fn gpus(&self) -> Option<String> {
+    pub(crate) fn gpus(&self) -> Option<String> {
         let nodes = &self.overview.as_ref()?.gpu_nodes;
         let sizes = nodes.iter().map(|node| node.memory_bytes);
         let memory = format_size(sizes.reduce(u64::saturating_add)?);
@@ -106,7 +106,7 @@ impl Health {
     }
 
     /// Describes the autoscaler, if one is running.
-    pub fn autoscaler(&self) -> Option<String> {
+    pub(crate) fn autoscaler(&self) -> Option<String> {
         let report = self.overview.as_ref()?.autoscaler.as_ref()?;
         let state = match (&report.stopped, report.failures as usize) {
             (Some(_), _) => "; stopped".to_owned(),
@@ -122,13 +122,13 @@ impl Health {
     }
 
     /// Describes the proofs that wait in servers, if there are any.
-    pub fn backlog(&self) -> Option<String> {
+    pub(crate) fn backlog(&self) -> Option<String> {
         let proofs = self.overview.as_ref()?.backlog_jobs as usize;
         (proofs > 0).then(|| format!("{} not yet submitted by servers", plural(proofs, "proof")))
     }
 
     /// Converts the totals and the health to JSON. What the leader did not report is null.
-    pub fn to_json(&self, status: &Status) -> Value {
+    pub(crate) fn to_json(&self, status: &Status) -> Value {
         let overview = self.overview.as_ref();
         let mut value = status_json(status);
         value["cancelled_jobs"] = json!(self.cancelled_jobs);
@@ -146,7 +146,7 @@ impl Health {
 }
 
 /// Describes a coordinator's blob store and disk, as far as they are known.
-pub fn describe_storage(storage: &Storage) -> Option<String> {
+pub(crate) fn describe_storage(storage: &Storage) -> Option<String> {
     let blobs = storage.blob_bytes.map(format_size);
     let disk = storage.disk.map(|disk| {
         let [free, size] = [disk.free_bytes, disk.size_bytes].map(format_size);
@@ -159,7 +159,7 @@ pub fn describe_storage(storage: &Storage) -> Option<String> {
 }
 
 /// Returns the state of a coordinator in one word.
-pub const fn coordinator_state(member: &CoordinatorStatus) -> &'static str {
+pub(crate) const fn coordinator_state(member: &CoordinatorStatus) -> &'static str {
     match member {
         CoordinatorStatus { leads: true, .. } => "leads",
         CoordinatorStatus { live: false, .. } => "away",
@@ -335,7 +335,7 @@ pub(super) mod tests {
     use super::*;
     use obelysk_wire::BlobRef;
 
-    pub fn quiet_status() -> Status {
+    pub(crate) fn quiet_status() -> Status {
         Status {
             cluster: [0xc1; 16],
             release: "0.1.0".to_owned(),
@@ -356,7 +356,7 @@ pub(super) mod tests {
     }
 
     /// Returns the overview of three coordinators, of which the last has these properties.
-    pub fn overview(margin: i64, mut third: Value) -> Option<Overview> {
+    pub(crate) fn overview(margin: i64, mut third: Value) -> Option<Overview> {
         let healthy = json!({ "votes": true, "live": true,  "address": "c3" });
         for (key, value) in healthy.as_object()? {
             third.as_object_mut()?.entry(key).or_insert(value.clone());

@@ -1,4 +1,4 @@
-//! Implements `obelysk job show|logs`, which show one job in detail, to its owner or an administrator.
+//! Implements `obelysk cluster job show|logs`, which show one job in detail, to its owner or an administrator.
 
 use super::health::fetch_overview;
 use super::observe::{
@@ -30,7 +30,7 @@ const ON_CHAIN_EVENTS: [&str; 4] = ["submitting", "delayed", "verified", "unveri
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs `job show`.
-pub fn show(out: &Out, home: &Home, id: &str, admin: &AdminArgs) -> Result<(), Failure> {
+pub(crate) fn show(out: &Out, home: &Home, id: &str, admin: &AdminArgs) -> Result<(), Failure> {
     runtime()?.block_on(async {
         let client = AdminClient::open(home, admin).await?;
         let job = find_job(&client, id).await?;
@@ -41,7 +41,7 @@ pub fn show(out: &Out, home: &Home, id: &str, admin: &AdminArgs) -> Result<(), F
 }
 
 /// Runs `job logs`.
-pub fn logs(
+pub(crate) fn logs(
     out: &Out,
     home: &Home,
     id: &str,
@@ -58,7 +58,7 @@ pub fn logs(
 }
 
 /// Returns the only job whose id begins with `id`.
-pub async fn find_job(client: &AdminClient, id: &str) -> Result<JobEntry, Failure> {
+async fn find_job(client: &AdminClient, id: &str) -> Result<JobEntry, Failure> {
     let jobs = client.jobs().await?;
     let job = find_by_prefix(
         "job",

@@ -1,10 +1,10 @@
 //! Implements the commands that monitor a cluster: `status`, `top` and `job`.
 
-pub mod args;
-pub mod health;
-pub mod job;
-pub mod observe;
-pub mod service_watch;
-pub mod status;
+pub(crate) mod args;
+pub(crate) mod health;
+pub(crate) mod job;
+pub(crate) mod observe;
+pub(crate) mod service_watch;
+pub(crate) mod status;
 #[cfg(feature = "tools")]
-pub mod top;
+pub(crate) mod top;

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 impl AdminClient {
     /// Fetches the cluster-wide totals.
-    pub async fn status(&self) -> Result<Status, Failure> {
+    pub(crate) async fn status(&self) -> Result<Status, Failure> {
         let unix_s = obelysk_net::identity::unix_now();
         match self
             .request(Message::StatusGet(StatusGet { unix_s }))
@@ -28,7 +28,7 @@ impl AdminClient {
     }
 
     /// Fetches all nodes that have connected since the coordinator started.
-    pub async fn workers(&self) -> Result<Vec<WorkerEntry>, Failure> {
+    pub(crate) async fn workers(&self) -> Result<Vec<WorkerEntry>, Failure> {
         let mut workers: Vec<WorkerEntry> = Vec::new();
         loop {
             let node = workers.last().map_or(0, |worker| worker.node);
@@ -44,7 +44,7 @@ impl AdminClient {
     }
 
     /// Fetches all jobs, with unfinished jobs first and the newest first within each group.
-    pub async fn jobs(&self) -> Result<Vec<JobEntry>, Failure> {
+    pub(crate) async fn jobs(&self) -> Result<Vec<JobEntry>, Failure> {
         let mut jobs: Vec<JobEntry> = Vec::new();
         loop {
             let job = jobs.last().map_or([0; 32], |job| job.job);
@@ -64,7 +64,7 @@ impl AdminClient {
     }
 
     /// Fetches all work items of a job in progress. Returns an empty list for a finished job.
-    pub async fn items(&self, job: &JobEntry) -> Result<Vec<ItemEntry>, Failure> {
+    pub(crate) async fn items(&self, job: &JobEntry) -> Result<Vec<ItemEntry>, Failure> {
         let mut items: Vec<ItemEntry> = Vec::new();
         loop {
             let segment = items.last().map_or(0, |item| item.segment + 1);
@@ -86,7 +86,7 @@ impl AdminClient {
     }
 
     /// Fetches the next page of a job's events after event `number`.
-    pub async fn log(&self, job: [u8; 32], number: u64) -> Result<JobLog, Failure> {
+    pub(crate) async fn log(&self, job: [u8; 32], number: u64) -> Result<JobLog, Failure> {
         match self
             .request(Message::JobLogAfter(JobLogAfter { job, number }))
             .await?
@@ -99,7 +99,7 @@ impl AdminClient {
 
 /// The part of the model that each of a job's items covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum JobUnit {
+pub(crate) enum JobUnit {
     LayerGroup,
     Segment,
 }
@@ -108,7 +108,7 @@ impl JobUnit {
     /// Returns the unit that the leader's overview reports. The overview
     /// does not know a withdrawn model. Such a job has layer groups if its open
     /// results took no node's time.
-    pub fn of(job: &JobEntry, overview: Option<&Overview>) -> Self {
+    pub(crate) fn of(job: &JobEntry, overview: Option<&Overview>) -> Self {
         let is_reported =
             overview.is_some_and(|overview| overview.jobs_with_groups.contains(&Id(job.job)));
         let [_, _, _, opens] = job.accepted;
@@ -121,7 +121,7 @@ impl JobUnit {
     }
 
     /// Formats the size of a job, such as `4 layer groups`.
-    pub fn count(self, job: &JobEntry) -> String {
+    pub(crate) fn count(self, job: &JobEntry) -> String {
         match self {
             Self::LayerGroup if job.segments == 1 => "1 group".to_owned(),
             Self::LayerGroup => format!("{} layer groups", job.segments),
@@ -131,13 +131,13 @@ impl JobUnit {
 
     /// Returns whether to show the items with this label, or of the kind with this name. A layer
     /// group's open item is always empty.
-    pub fn shows(self, label: &str) -> bool {
+    pub(crate) fn shows(self, label: &str) -> bool {
         self == Self::Segment || !label.starts_with(WorkKind::Open.name())
     }
 }
 
 /// Returns whether a job has ended.
-pub fn is_finished(job: &JobEntry) -> bool {
+pub(crate) fn is_finished(job: &JobEntry) -> bool {
     matches!(
         JobState::from_code(job.state),
         Some(JobState::Done | JobState::Failed) | None
@@ -145,12 +145,12 @@ pub fn is_finished(job: &JobEntry) -> bool {
 }
 
 /// Returns whether a job was cancelled. On the wire, such a job has failed.
-pub fn is_cancelled(job: &JobEntry) -> bool {
+pub(crate) fn is_cancelled(job: &JobEntry) -> bool {
     job.state == JobState::Failed as u8 && is_cancellation(&job.reason)
 }
 
 /// Returns the name of a job's state, for people.
-pub fn state_name(job: &JobEntry) -> &'static str {
+pub(crate) fn state_name(job: &JobEntry) -> &'static str {
     if is_cancelled(job) {
         "cancelled"
     } else {
@@ -164,12 +164,12 @@ fn wire_state_name(job: &JobEntry) -> &'static str {
 }
 
 /// Returns the name of a node's state.
-pub fn node_state(worker: &WorkerEntry) -> &'static str {
+pub(crate) fn node_state(worker: &WorkerEntry) -> &'static str {
     NodeState::from_code(worker.state).map_or("unknown", NodeState::name)
 }
 
 /// Formats a work item as `kind/segment`.
-pub fn work_label(kind: u8, segment: u32) -> String {
+pub(crate) fn work_label(kind: u8, segment: u32) -> String {
     format!(
         "{}/{segment}",
         WorkKind::from_code(kind).map_or("unknown", WorkKind::name)
@@ -177,7 +177,7 @@ pub fn work_label(kind: u8, segment: u32) -> String {
 }
 
 /// Returns the percentage of a job's work items that have been accepted.
-pub fn percent_done(job: &JobEntry) -> u64 {
+pub(crate) fn percent_done(job: &JobEntry) -> u64 {
     let done: u64 = job.accepted.iter().map(|count| u64::from(*count)).sum();
     (100 * done)
         .checked_div(u64::from(job.segments) * job.accepted.len() as u64)
@@ -186,12 +186,12 @@ pub fn percent_done(job: &JobEntry) -> u64 {
 
 /// Returns the first four bytes of an id in hexadecimal, which is enough for display and for use as
 /// an argument.
-pub fn short_id(id: &[u8]) -> String {
+pub(crate) fn short_id(id: &[u8]) -> String {
     crate::cli::common::output::hex(id.get(..4).unwrap_or(id))
 }
 
 /// Formats a duration using its two largest units.
-pub fn format_duration(ms: u64) -> String {
+pub(crate) fn format_duration(ms: u64) -> String {
     let seconds = ms / 1000;
     match seconds {
         0..10 => format!("{}.{} s", seconds, ms % 1000 / 100),
@@ -203,7 +203,7 @@ pub fn format_duration(ms: u64) -> String {
 }
 
 /// Formats a job's estimated remaining time, or returns a dash if it is unknown.
-pub fn format_time_left(job: &JobEntry) -> String {
+pub(crate) fn format_time_left(job: &JobEntry) -> String {
     if job.left_ms == u64::MAX {
         "-".to_owned()
     } else {
@@ -212,19 +212,19 @@ pub fn format_time_left(job: &JobEntry) -> String {
 }
 
 /// Replaces control characters with spaces, so that text from a peer cannot control the terminal.
-pub fn strip_control_chars(text: &str) -> String {
+pub(crate) fn strip_control_chars(text: &str) -> String {
     text.replace(crate::cli::common::output::escape::controls_display, " ")
 }
 
 /// Returns the text that goes with a state or event, without that word if the text begins with it.
-pub fn details<'a>(state: &str, text: &'a str) -> &'a str {
+pub(crate) fn details<'a>(state: &str, text: &'a str) -> &'a str {
     let rest = text.strip_prefix(state);
     rest.and_then(|rest| rest.strip_prefix(": "))
         .unwrap_or(text)
 }
 
 /// Formats a Unix time in milliseconds as an RFC 3339 timestamp in UTC.
-pub fn format_timestamp(unix_ms: u64) -> String {
+pub(crate) fn format_timestamp(unix_ms: u64) -> String {
     i64::try_from(unix_ms)
         .ok()
         .and_then(DateTime::from_timestamp_millis)
@@ -252,7 +252,7 @@ fn core_seconds(core_us: &[u64]) -> Value {
 }
 
 /// Names of the counters in [`Status::events`].
-pub const RESULT_NAMES: [&str; 7] = [
+pub(crate) const RESULT_NAMES: [&str; 7] = [
     "accepted",
     "redone",
     "rejected",
@@ -263,7 +263,7 @@ pub const RESULT_NAMES: [&str; 7] = [
 ];
 
 /// Converts the cluster-wide totals to JSON.
-pub fn status_json(status: &Status) -> Value {
+pub(crate) fn status_json(status: &Status) -> Value {
     json!({
         "cluster": crate::cli::common::output::hex(&status.cluster), "release": status.release, "unix_s": status.unix_s, "uptime_s": status.uptime_ms / 1000,
         "nodes": json_object(NodeState::ALL.map(NodeState::name), &status.nodes), "cores": status.cores,
@@ -278,7 +278,7 @@ pub fn status_json(status: &Status) -> Value {
 
 /// Converts a node's entry to JSON. For a running work item, `epoch` is its lease number and
 /// `permille` its progress in thousandths.
-pub fn worker_json(worker: &WorkerEntry) -> Value {
+pub(crate) fn worker_json(worker: &WorkerEntry) -> Value {
     let running = worker.busy.then(|| {
         json!({ "job": crate::cli::common::output::hex(&worker.job), "work": work_label(worker.kind, worker.segment), "epoch": worker.epoch, "permille": worker.permille })
     });
@@ -289,7 +289,7 @@ pub fn worker_json(worker: &WorkerEntry) -> Value {
 }
 
 /// Converts a job's entry to JSON.
-pub fn job_json(job: &JobEntry) -> Value {
+pub(crate) fn job_json(job: &JobEntry) -> Value {
     let non_zero = |value: u64| (value > 0).then_some(value);
     json!({
         "id": crate::cli::common::output::hex(&job.job), "model": crate::cli::common::output::hex(&job.model), "segments": job.segments, "state": wire_state_name(job),
@@ -302,7 +302,7 @@ pub fn job_json(job: &JobEntry) -> Value {
 }
 
 /// Like [`job_json`], with the job's owner and leases as far as the overview has them.
-pub fn detailed_job_json(job: &JobEntry, overview: Option<&Overview>) -> Value {
+pub(crate) fn detailed_job_json(job: &JobEntry, overview: Option<&Overview>) -> Value {
     let id = Id(job.job);
     let status = overview.and_then(|o| o.jobs.iter().find(|status| status.id == id));
     let leases = overview.iter().flat_map(|overview| &overview.leases);
@@ -319,7 +319,7 @@ pub fn detailed_job_json(job: &JobEntry, overview: Option<&Overview>) -> Value {
 }
 
 /// Converts a work item to JSON.
-pub fn item_json(item: &ItemEntry) -> Value {
+pub(crate) fn item_json(item: &ItemEntry) -> Value {
     json!({
         "work": work_label(item.kind, item.segment), "phase": ItemPhase::from_code(item.phase).map_or("unknown", ItemPhase::name),
         "node": (item.node > 0).then_some(item.node), "permille": item.permille, "disputed": item.disputed, "tries": item.tries,
@@ -327,7 +327,7 @@ pub fn item_json(item: &ItemEntry) -> Value {
 }
 
 /// Converts a job event to JSON.
-pub fn event_json(event: &LogEntry) -> Value {
+pub(crate) fn event_json(event: &LogEntry) -> Value {
     let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     json!({
         "number": event.number, "unix_ms": event.unix_ms, "event": event.event, "work": non_empty(&event.work), "epoch": (event.epoch > 0).then_some(event.epoch),

@@ -9,13 +9,13 @@ use serde::de::DeserializeOwned;
 const MAX_PAYLOAD_BYTES: u64 = 256 << 20;
 
 /// Polls one service, reusing its stream.
-pub struct ServiceWatch {
+pub(crate) struct ServiceWatch {
     service: &'static str,
     stream: Option<LeaderStream>,
 }
 
 impl ServiceWatch {
-    pub const fn new(service: &'static str) -> Self {
+    pub(crate) const fn new(service: &'static str) -> Self {
         Self {
             service,
             stream: None,
@@ -24,12 +24,15 @@ impl ServiceWatch {
 
     /// Returns the list with which the service answers an empty request, or `None` if the
     /// coordinator cannot provide it now.
-    pub async fn fetch<T: DeserializeOwned>(&mut self, admin: &AdminClient) -> Option<Vec<T>> {
+    pub(crate) async fn fetch<T: DeserializeOwned>(
+        &mut self,
+        admin: &AdminClient,
+    ) -> Option<Vec<T>> {
         Some(self.exchange(admin, &()).await?.0)
     }
 
     /// Like [`Self::fetch`], for a service that takes a request and answers in the payload.
-    pub async fn request<T: DeserializeOwned>(
+    pub(crate) async fn request<T: DeserializeOwned>(
         &mut self,
         admin: &AdminClient,
         request: &impl Serialize,
@@ -56,7 +59,7 @@ impl ServiceWatch {
     }
 
     /// Closes the stream.
-    pub async fn close(self) {
+    pub(crate) async fn close(self) {
         if let Some(stream) = self.stream {
             stream.close().await;
         }

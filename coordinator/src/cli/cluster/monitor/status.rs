@@ -1,4 +1,4 @@
-//! `obelysk status`: prints a short summary of a cluster's coordinators, nodes, jobs and resource
+//! `obelysk cluster status`: prints a short summary of a cluster's coordinators, nodes, jobs and resource
 //! use, and its problems.
 
 use super::args::StatusArgs;
@@ -14,7 +14,7 @@ use obelysk_net::engine::WorkKind;
 use obelysk_wire::{ItemPhase, NodeState, Status};
 
 /// Runs `status`.
-pub fn run(out: &Out, home: &Home, args: &StatusArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &StatusArgs) -> Result<(), Failure> {
     let (status, health) = runtime()?.block_on(async {
         let admin = AdminClient::open(home, &args.admin).await?;
         let status = admin.status().await?;
@@ -33,7 +33,7 @@ pub fn run(out: &Out, home: &Home, args: &StatusArgs) -> Result<(), Failure> {
 
 /// Formats the non-zero counts with their names, such as `2 running, 1 done`. Returns `none` if all
 /// are zero.
-pub fn format_counts<T: Copy + Into<u64>>(
+pub(crate) fn format_counts<T: Copy + Into<u64>>(
     names: impl IntoIterator<Item = &'static str>,
     values: &[T],
 ) -> String {

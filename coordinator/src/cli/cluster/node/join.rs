@@ -41,7 +41,7 @@ use tokio::task::JoinSet;
 
 /// Nice value for `--gentle`. The node gets about a tenth of a contended core and all of an idle
 /// one.
-pub const GENTLE_NICE: i32 = 10;
+pub(crate) const GENTLE_NICE: i32 = 10;
 
 /// The folder, in the first node's state folder, that has those of the other nodes.
 const FURTHER_NODES_FOLDER: &str = "cards";
@@ -50,7 +50,7 @@ const MODELS_FOLDER: &str = "models";
 
 /// Serves until the coordinator stops or a shutdown signal arrives. Work in progress is finished
 /// and delivered first.
-pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
     // The nice value is per thread, so it must be set before any other thread is spawned.
     if args.gentle
         && let Err(error) = rustix::process::nice(GENTLE_NICE)
@@ -470,7 +470,7 @@ impl ModelStorage for NodeStorage {
 
 /// Returns the folder that stores a node's identity: the configured path, or else `nodes/NAME` in
 /// the home folder.
-pub fn state_folder(home: &Home, configured: &Path, name: &str) -> PathBuf {
+pub(crate) fn state_folder(home: &Home, configured: &Path, name: &str) -> PathBuf {
     if !configured.as_os_str().is_empty() {
         return configured.to_owned();
     }

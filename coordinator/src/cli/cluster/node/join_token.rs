@@ -8,14 +8,17 @@ use std::path::Path;
 use zeroize::Zeroizing;
 
 /// Environment variable that contains a join token.
-pub const TOKEN_VARIABLE: &str = obelysk_coordinator::local_cluster::TOKEN_VARIABLE;
+pub(crate) const TOKEN_VARIABLE: &str = obelysk_coordinator::local_cluster::TOKEN_VARIABLE;
 
 /// Enough for the longest token in UTF-16, with the command before it and a line end.
 const MAX_INPUT_BYTES: u64 = 2 * (MAX_TOKEN_BYTES as u64 + 32);
 
 /// Returns the join token, if one was given. The argument takes precedence (`-` reads one line from
 /// standard input), then the file, then the environment.
-pub fn read_token(argument: Option<&str>, file: Option<&Path>) -> Result<Option<Token>, Failure> {
+pub(crate) fn read_token(
+    argument: Option<&str>,
+    file: Option<&Path>,
+) -> Result<Option<Token>, Failure> {
     let text = match (argument, file) {
         (Some("-"), _) => {
             let _pause = crate::cli::common::output::heartbeat::pause();

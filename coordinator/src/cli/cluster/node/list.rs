@@ -13,7 +13,7 @@ use obelysk_wire::{NodeEntry, NodeState};
 use serde_json::{Value, json};
 
 /// Runs `node list`.
-pub fn run(out: &Out, home: &Home, admin: &AdminArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, admin: &AdminArgs) -> Result<(), Failure> {
     runtime()?.block_on(async {
         let admin_client = AdminClient::open(home, admin).await?;
         let nodes = admin_client.list_nodes().await?;

@@ -1,7 +1,7 @@
 //! Implements `obelysk node join`, `list` and `doctor`.
 
-pub mod doctor;
-pub mod join;
-pub mod join_token;
-pub mod list;
-pub mod settings;
+pub(crate) mod doctor;
+pub(crate) mod join;
+pub(crate) mod join_token;
+pub(crate) mod list;
+pub(crate) mod settings;

@@ -6,6 +6,6 @@ use obelysk_node::NodeSettings;
 use std::path::Path;
 
 /// Reads the file at `path`, or returns the defaults if there is none.
-pub fn read(path: Option<&Path>) -> Result<NodeSettings, Failure> {
+pub(crate) fn read(path: Option<&Path>) -> Result<NodeSettings, Failure> {
     path.map_or_else(|| Ok(NodeSettings::new("node")), read_settings)
 }

@@ -30,7 +30,7 @@ const MAX_REQUESTS_BYTES: u64 = 256 << 20;
 const SHOWN_COMPONENTS: usize = 8;
 
 /// Assesses audit reports for a set of models.
-pub struct Assessor<'a> {
+pub(crate) struct Assessor<'a> {
     criteria: Criteria,
     /// Each model with its text decoder, keyed by the model id in hexadecimal.
     decoders: BTreeMap<String, (&'a ModelFolder, TextDecoder)>,
@@ -45,7 +45,7 @@ impl<'a> Assessor<'a> {
     ///
     /// # Errors
     /// Fails if a requests file cannot be read.
-    pub fn new(
+    pub(crate) fn new(
         home: &Home,
         models: &'a [ModelFolder],
         seeds: &SeedPolicyArgs,
@@ -138,7 +138,7 @@ impl<'a> Assessor<'a> {
     ///
     /// # Errors
     /// Fails if a file cannot be read, a receipt is invalid, or there are receipts but no key.
-    pub fn read_history(
+    pub(crate) fn read_history(
         &mut self,
         args: &HistoryArgs,
         key: Option<&LogKey>,
@@ -164,17 +164,17 @@ impl<'a> Assessor<'a> {
     }
 
     /// Returns the auditor's options and the models' files.
-    pub const fn criteria(&self) -> &Criteria {
+    pub(crate) const fn criteria(&self) -> &Criteria {
         &self.criteria
     }
 
     /// Returns the clients' receipts, if there are any.
-    pub const fn receipts(&self) -> Option<&ClientReceipts> {
+    pub(crate) const fn receipts(&self) -> Option<&ClientReceipts> {
         self.criteria.receipts()
     }
 
     /// Assesses a report that is not encrypted, given the findings on its proofs.
-    pub fn assess(&self, report: &Report, checked: &CheckedReport) -> Assessment {
+    pub(crate) fn assess(&self, report: &Report, checked: &CheckedReport) -> Assessment {
         let mut assessment = Assessment::new(
             report,
             &checked.findings,

@@ -33,7 +33,7 @@ struct Outcome {
 ///
 /// # Errors
 /// Fails if a command returns no result, which is not the same as the answer failing the check.
-pub fn run(checks: &[String], entries: &mut [ReportEntry]) -> Result<(), Failure> {
+pub(crate) fn run(checks: &[String], entries: &mut [ReportEntry]) -> Result<(), Failure> {
     for entry in entries {
         let Some((line, body)) = entry
             .read()

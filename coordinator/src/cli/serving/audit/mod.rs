@@ -6,7 +6,7 @@
 
 mod assess;
 mod checks;
-pub mod private;
+pub(crate) mod private;
 mod rerun;
 mod runner;
 mod verdict;
@@ -23,7 +23,7 @@ use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{Home, name_of, write_private};
 use crate::cli::common::output::{Out, hex};
 use crate::cli::tools::secrets::loaded;
-pub use assess::Assessor;
+pub(crate) use assess::Assessor;
 use obelysk_endpoint::audit::{
     Assessment, HistoryProof, Report, Scope, check_with_criteria, folder_reader, render, sample_log,
 };
@@ -36,13 +36,13 @@ use private::ReportEncryption;
 use rerun::ModelAnswers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-pub use verdict::Verdict;
+pub(crate) use verdict::Verdict;
 
 const REPORT_FILE: &str = "report.json";
 const PAGE_FILE: &str = "report.html";
 
 /// Runs `audit` and `audit check`.
-pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
     if let Some(AuditCommand::Check(args)) = &args.command {
         return audit_check::run(out, home, args);
     }
@@ -212,7 +212,7 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
 ///
 /// # Errors
 /// Returns the error for the first model that cannot be opened.
-pub fn open_models(
+pub(crate) fn open_models(
     names: &[String],
     open: impl Fn(&str) -> Result<ModelFolder, Failure>,
 ) -> Result<Vec<ModelFolder>, Failure> {

@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// Ending of the names of encrypted files.
-pub const ENCRYPTED_SUFFIX: &str = ".age";
+pub(crate) const ENCRYPTED_SUFFIX: &str = ".age";
 
 /// The keys that can decrypt a private report.
-pub struct ReportEncryption {
+pub(crate) struct ReportEncryption {
     recipients: Recipients,
     /// The home folder's key, if it is the recipient.
     pub key_file: Option<PathBuf>,
@@ -24,7 +24,7 @@ pub struct ReportEncryption {
 
 impl ReportEncryption {
     /// Uses the values of `--recipient`, or else the home folder's key.
-    pub fn new(out: &Out, home: &Home, recipients: &[String]) -> Result<Self, Failure> {
+    pub(crate) fn new(out: &Out, home: &Home, recipients: &[String]) -> Result<Self, Failure> {
         if !recipients.is_empty() {
             return Ok(Self {
                 recipients: encryption::parse_recipients(recipients)?,
@@ -42,7 +42,11 @@ impl ReportEncryption {
 
     /// Encrypts the named files, and returns the names of the copies. Proofs that `--recipient` has
     /// already encrypted stay as they are.
-    pub fn encrypt(&self, folder: &Path, names: Vec<String>) -> Result<Vec<String>, Failure> {
+    pub(crate) fn encrypt(
+        &self,
+        folder: &Path,
+        names: Vec<String>,
+    ) -> Result<Vec<String>, Failure> {
         let encrypt = |name: String| {
             if name.ends_with(ENCRYPTED_SUFFIX) {
                 return Ok(name);
@@ -61,7 +65,7 @@ impl ReportEncryption {
 
 /// Renames the proofs to `proof-1.obk` and so on. A store sees file names, and could compare a
 /// proof's hash with that of a proof of a guessed text.
-pub fn number_proofs(report: &mut Report, folder: &Path) -> Result<(), Failure> {
+pub(crate) fn number_proofs(report: &mut Report, folder: &Path) -> Result<(), Failure> {
     let mut new_names: BTreeMap<String, String> = BTreeMap::new();
     for (name, _) in report
         .entries

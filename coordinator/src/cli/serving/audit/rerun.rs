@@ -40,7 +40,7 @@ const MAX_PROOF_ROWS: usize = 1024;
 type IndexedAnswer = (usize, Line, Body);
 
 /// The answers in an audit sample that one model gave.
-pub struct ModelAnswers<'a> {
+pub(crate) struct ModelAnswers<'a> {
     model: &'a ModelFolder,
     /// The cluster that runs and proves the model, unless this machine does.
     remote: Option<&'a ClusterClient>,
@@ -57,7 +57,7 @@ pub struct ModelAnswers<'a> {
 
 impl<'a> ModelAnswers<'a> {
     /// Collects this model's answers from the sample, omitting those that cannot be checked.
-    pub fn from_sample(model: &'a ModelFolder, entries: &[ReportEntry]) -> Self {
+    pub(crate) fn from_sample(model: &'a ModelFolder, entries: &[ReportEntry]) -> Self {
         let id = hex(&model.id);
         // An embedding whose vector was not logged cannot be checked. `sums` are the integer
         // outputs from which the vector is computed.
@@ -90,7 +90,7 @@ impl<'a> ModelAnswers<'a> {
     ///
     /// # Errors
     /// Fails if it has answers to re-run, and neither this machine nor `remote` can run it.
-    pub fn placed(mut self, remote: Option<&'a ClusterClient>) -> Result<Self, Failure> {
+    pub(crate) fn placed(mut self, remote: Option<&'a ClusterClient>) -> Result<Self, Failure> {
         if !self.pending.is_empty() {
             self.remote = remote::select(remote, self.model)?;
         }
@@ -98,23 +98,23 @@ impl<'a> ModelAnswers<'a> {
     }
 
     /// Returns the model, if this machine has answers of it to re-run or prove.
-    pub fn local_model(&self) -> Option<&'a ModelFolder> {
+    pub(crate) fn local_model(&self) -> Option<&'a ModelFolder> {
         (self.remote.is_none() && !self.pending.is_empty()).then_some(self.model)
     }
 
     /// Moves this machine's work to GPUs, whose nodes have every [local model](Self::local_model).
-    pub fn on_gpus(self, gpus: Option<&'a LocalGpus>) -> Self {
+    pub(crate) fn on_gpus(self, gpus: Option<&'a LocalGpus>) -> Self {
         Self { gpus, ..self }
     }
 
     /// Returns the indices in the report of the pending answers, if a cluster re-runs them.
-    pub fn entries_on_cluster(&self) -> impl Iterator<Item = usize> {
+    pub(crate) fn entries_on_cluster(&self) -> impl Iterator<Item = usize> {
         let pending = self.pending.iter().filter(|_| self.remote.is_some());
         pending.map(|(entry_index, ..)| *entry_index)
     }
 
     /// Adds an estimate of the proofs that [`Self::prove`] makes to the size of a report.
-    pub fn add_proofs_to(&self, size: ReportSize) -> ReportSize {
+    pub(crate) fn add_proofs_to(&self, size: ReportSize) -> ReportSize {
         let rows: usize = self.pending.iter().map(|(_, _, body)| body.ids.len()).sum();
         let count = if self.model.registered.descriptor.generates() {
             rows.div_ceil(MAX_PROOF_ROWS).min(self.pending.len())
@@ -130,7 +130,7 @@ impl<'a> ModelAnswers<'a> {
     ///
     /// # Errors
     /// Fails if the weights cannot be loaded, or the cluster fails.
-    pub fn evaluate(
+    pub(crate) fn evaluate(
         &mut self,
         out: &Out,
         tolerance: Tolerance,
@@ -250,7 +250,7 @@ impl<'a> ModelAnswers<'a> {
 
     /// Returns the measured gaps of the answers that an upstream served, with their numbers in the
     /// log.
-    pub fn upstream_scores(&self) -> impl Iterator<Item = (u64, CompletionScore)> {
+    pub(crate) fn upstream_scores(&self) -> impl Iterator<Item = (u64, CompletionScore)> {
         self.pending.iter().filter_map(|(entry_index, line, _)| {
             self.decodings.get(entry_index)?.upstream.as_ref()?;
             Some((line.n, self.measured.get(entry_index)?.score.clone()))
@@ -258,7 +258,7 @@ impl<'a> ModelAnswers<'a> {
     }
 
     /// Drops answers that the re-run did not reproduce, because they cannot be proved.
-    pub fn retain_reproduced(&mut self, entries: &[ReportEntry]) {
+    pub(crate) fn retain_reproduced(&mut self, entries: &[ReportEntry]) {
         self.pending
             .retain(|(entry_index, ..)| entries[*entry_index].same != Some(false));
     }
@@ -268,7 +268,7 @@ impl<'a> ModelAnswers<'a> {
     ///
     /// # Errors
     /// Fails if a file cannot be read or written.
-    pub fn reuse_proof(
+    pub(crate) fn reuse_proof(
         &mut self,
         file: &Path,
         folder: &Path,
@@ -319,7 +319,7 @@ impl<'a> ModelAnswers<'a> {
     ///
     /// # Errors
     /// Returns any error from the prover processes or the cluster.
-    pub fn prove(
+    pub(crate) fn prove(
         mut self,
         out: &Out,
         home: &Home,

@@ -18,7 +18,7 @@ use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::text::prompts::Prompt;
 
 /// The local or remote runner of a model.
-pub enum Runner<'a> {
+pub(crate) enum Runner<'a> {
     /// In this process, with these checked weights.
     Local(Box<StoredModel>),
     /// On a cluster's nodes.
@@ -27,7 +27,10 @@ pub enum Runner<'a> {
 
 impl<'a> Runner<'a> {
     /// Uses the cluster if there is one, and otherwise loads the weights.
-    pub fn open(model: &ModelFolder, remote: Option<&'a ClusterClient>) -> Result<Self, Failure> {
+    pub(crate) fn open(
+        model: &ModelFolder,
+        remote: Option<&'a ClusterClient>,
+    ) -> Result<Self, Failure> {
         if let Some(remote) = remote {
             return Ok(Self::Cluster(remote));
         }
@@ -38,7 +41,7 @@ impl<'a> Runner<'a> {
 
     /// Completes prompts that all have this `sampling`, under `masks` if there are any. End tokens and
     /// wraparounds do not stop a completion, because the log decides how long it is.
-    pub fn generate(
+    pub(crate) fn generate(
         &self,
         out: &Out,
         model: &ModelFolder,
@@ -64,7 +67,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Checks a logged answer under its masks. Returns `None` if the model gives another.
-    pub fn reproduce_masked(
+    pub(crate) fn reproduce_masked(
         &self,
         out: &Out,
         model: &ModelFolder,
@@ -98,7 +101,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Runs the model over logged answers. Returns `None` for those that it cannot have given.
-    pub fn measure(
+    pub(crate) fn measure(
         &self,
         out: &Out,
         model: &ModelFolder,

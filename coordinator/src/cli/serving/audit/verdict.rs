@@ -19,7 +19,7 @@ const MAX_LISTED: usize = 20;
 
 /// The result of an audit.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Verdict {
+pub(crate) struct Verdict {
     /// Whether the audit passed.
     holds: bool,
     report: PathBuf,
@@ -86,7 +86,7 @@ struct FailedAnswer {
 
 impl Verdict {
     /// Builds the verdict for the report at `path`, which must not be encrypted yet.
-    pub fn new(report: &Report, assessment: &Assessment, path: &Path) -> Self {
+    pub(crate) fn new(report: &Report, assessment: &Assessment, path: &Path) -> Self {
         let answers = &assessment.answers;
         let failures = answers.iter().filter_map(|answer| {
             Some(FailedAnswer {
@@ -136,7 +136,7 @@ impl Verdict {
     }
 
     /// Fails the audit on the warnings that this policy does not allow.
-    pub fn apply(&mut self, policy: WarningPolicy, warnings: &Warnings) {
+    pub(crate) fn apply(&mut self, policy: WarningPolicy, warnings: &Warnings) {
         if self.holds
             && let Err(refused) = strict::check(policy, warnings)
         {
@@ -146,14 +146,14 @@ impl Verdict {
     }
 
     /// Adds the earlier roots that the log was shown to extend.
-    pub fn extending(mut self, roots: &[(u64, String)]) -> Self {
+    pub(crate) fn extending(mut self, roots: &[(u64, String)]) -> Self {
         self.since
             .extend(roots.iter().map(|(size, root)| format!("{size}:{root}")));
         self
     }
 
     /// Adds the results of the content checks, for the operator who ran them.
-    pub fn with_checks(mut self, report: &Report) -> Self {
+    pub(crate) fn with_checks(mut self, report: &Report) -> Self {
         for entry in &report.entries {
             for check in &entry.checks {
                 let failed = entry
@@ -173,7 +173,7 @@ impl Verdict {
     ///
     /// # Errors
     /// Returns a rejection if the audit failed.
-    pub fn print(&self, out: &Out) -> Result<(), Failure> {
+    pub(crate) fn print(&self, out: &Out) -> Result<(), Failure> {
         out.json(self);
         let status = if self.holds { "passed" } else { "failed" };
         let scope = if self.holds && self.finds_share.is_none() {
@@ -293,7 +293,7 @@ impl Verdict {
 }
 
 /// Counts the answers in a report that were sampled at a temperature.
-pub fn count_with_temperature(report: &Report) -> usize {
+pub(crate) fn count_with_temperature(report: &Report) -> usize {
     report
         .entries
         .iter()

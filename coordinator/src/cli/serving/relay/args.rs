@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 /// Subcommands of `relay`.
 #[derive(Debug, Subcommand)]
-pub enum RelayCommand {
+pub(crate) enum RelayCommand {
     /// Run a relay without a coordinator.
     Serve {
         /// Settings file; see configs/relay.toml for an example.
@@ -38,7 +38,7 @@ pub enum RelayCommand {
 
 /// Subcommands of `relay key`.
 #[derive(Debug, Subcommand)]
-pub enum RelayKeyCommand {
+pub(crate) enum RelayKeyCommand {
     /// Create a key for a new owner; it is printed only once.
     Create {
         /// Name of the key, shown in lists.
@@ -76,7 +76,7 @@ pub enum RelayKeyCommand {
 
 /// Selects the folder that holds a relay's keys and reports.
 #[derive(Debug, Args)]
-pub struct RelayFolderArgs {
+pub(crate) struct RelayFolderArgs {
     /// The relay's state folder [default: `relay` in the home folder].
     #[arg(long, value_name = "DIR")]
     pub state: Option<PathBuf>,

@@ -20,7 +20,7 @@ use std::path::Path;
 ///
 /// # Errors
 /// A credential file is unusable, or the coordinator is unreachable or refuses the credential.
-pub fn discover(
+pub(crate) fn discover(
     home: &Home,
     coordinator: Option<&CoordinatorAddress>,
     client_file: Option<&Path>,
@@ -50,7 +50,7 @@ pub fn discover(
 
 /// Selects the given file, or else the home folder's credential as a client, an administrator or a
 /// node, in this order. Of several nodes, the first by name is used.
-pub fn find_credential(
+pub(crate) fn find_credential(
     home: &Home,
     coordinator: Option<&CoordinatorAddress>,
     client_file: Option<&Path>,

@@ -1,6 +1,6 @@
 //! Implements `obelysk relay …`, and starts the relay of `obelysk coordinator serve --relay`.
 
-pub mod args;
+pub(crate) mod args;
 mod discover;
 
 use super::args::{KeyCommand, StateArgs};
@@ -11,9 +11,9 @@ use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use crate::cli::common::signals;
 use args::{RelayCommand, RelayFolderArgs, RelayKeyCommand};
-pub use discover::{discover, find_credential};
+pub(crate) use discover::{discover, find_credential};
 use obelysk_coordinator::Admissions;
-pub use obelysk_coordinator::server::relay_access::RelayAccess;
+pub(crate) use obelysk_coordinator::server::relay_access::RelayAccess;
 use obelysk_coordinator::server::relay_access::{KeyIssuer, KeyRequest};
 use obelysk_net::CoordinatorAddress;
 use obelysk_relay::{Member, Membership, Relay, RelayConfig, RelayOptions};
@@ -26,7 +26,7 @@ use std::sync::Arc;
 const FOLDER: &str = "relay";
 
 /// Runs `relay …`.
-pub fn run(out: &Out, home: &Home, command: RelayCommand) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, command: RelayCommand) -> Result<(), Failure> {
     match command {
         RelayCommand::Serve {
             config,
@@ -56,7 +56,7 @@ pub fn run(out: &Out, home: &Home, command: RelayCommand) -> Result<(), Failure>
 }
 
 /// Starts the relay of a coordinator, if `--relay` was given.
-pub async fn start_in_coordinator(
+pub(crate) async fn start_in_coordinator(
     home: &Home,
     args: &ServeArgs,
     admissions: Arc<Admissions>,
@@ -77,7 +77,7 @@ pub async fn start_in_coordinator(
 }
 
 /// Returns the function with which a coordinator gives its members their keys.
-pub fn key_issuer(relay: &Relay) -> KeyIssuer {
+pub(crate) fn key_issuer(relay: &Relay) -> KeyIssuer {
     let url = relay.url().to_owned();
     let keys = relay.member_keys();
     Arc::new(move |request: KeyRequest| {

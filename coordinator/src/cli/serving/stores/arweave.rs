@@ -55,7 +55,7 @@ enum Service {
 }
 
 /// An upload service, and the wallet that signs the uploads.
-pub struct ArweaveStore {
+pub(crate) struct ArweaveStore {
     service: Service,
     client: Client,
     url: StoreUrl,
@@ -71,7 +71,7 @@ impl ArweaveStore {
     ///
     /// # Errors
     /// The credential is not a Solana key.
-    pub fn turbo(url: StoreUrl, signing_key: Credential) -> Result<Self, Failure> {
+    pub(crate) fn turbo(url: StoreUrl, signing_key: Credential) -> Result<Self, Failure> {
         let Credential { value, variable } = signing_key;
         let Some(key) = value else {
             return Ok(Self::new(Service::Turbo, url, throwaway_wallet()?, None));
@@ -86,7 +86,7 @@ impl ArweaveStore {
     ///
     /// # Errors
     /// `IRYS_TOKEN` is not a Solana key, or `IRYS_URL` is invalid.
-    pub fn irys(url: Option<StoreUrl>) -> Result<Self, Failure> {
+    pub(crate) fn irys(url: Option<StoreUrl>) -> Result<Self, Failure> {
         let url = match url {
             Some(url) => url,
             None => StoreUrl::parse_host(
@@ -151,7 +151,7 @@ impl ArweaveStore {
     }
 
     /// Uploads one file, and returns its address once the service has confirmed it.
-    pub fn upload_file(&self, file: &LocalFile) -> Result<String, StoreError> {
+    pub(crate) fn upload_file(&self, file: &LocalFile) -> Result<String, StoreError> {
         let item = DataItem::sign(&self.wallet, file).map_err(|error| file.read_error(&error))?;
         let timeout = confirmation_timeout(item.bytes)?;
         let mut prefix = "";

@@ -9,7 +9,7 @@ use std::path::Path;
 /// The reason why a store did not take a report. Except for `Local`, the text continues a sentence
 /// that begins with the store's label.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum StoreError {
+pub(crate) enum StoreError {
     /// The store is unreachable or overloaded, which may pass. The next store is tried.
     #[error("{0}")]
     Unavailable(String),
@@ -29,7 +29,7 @@ pub enum StoreError {
 
 impl StoreError {
     /// The error for a file that a store accepted and then did not have.
-    pub fn lost(name: &str) -> Self {
+    pub(crate) fn lost(name: &str) -> Self {
         Self::Mismatch(format!(
             "accepted {name} but cannot return it: use another store"
         ))
@@ -37,7 +37,7 @@ impl StoreError {
 }
 
 /// A destination for copies of reports.
-pub trait Store {
+pub(crate) trait Store {
     /// Returns the full name that identifies the store in `stored.json`, the report's list of
     /// uploaded copies.
     fn name(&self) -> &str;
@@ -66,7 +66,7 @@ pub trait Store {
 }
 
 /// A report on its way to a store.
-pub struct ReportUpload<'a> {
+pub(crate) struct ReportUpload<'a> {
     pub folder: &'a Path,
     pub manifest: &'a mut StorageManifest,
     /// The name of the audited model, unless the report is private.
@@ -75,19 +75,19 @@ pub struct ReportUpload<'a> {
 
 impl ReportUpload<'_> {
     /// Returns all files of the report.
-    pub fn files(&self) -> Vec<LocalFile> {
+    pub(crate) fn files(&self) -> Vec<LocalFile> {
         let files = self.manifest.files.iter();
         files.map(|file| file.in_folder(self.folder)).collect()
     }
 
     /// Returns a name for lists of reports. It stays the same when an upload is resumed.
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         let digest = self.manifest.files.last().map_or("", |file| &file.sha256);
         format!("audit-{digest:.12}")
     }
 
     /// Calls `upload` for each file without a location, and saves the location that it returns.
-    pub fn each_missing_file(
+    pub(crate) fn each_missing_file(
         &mut self,
         mut upload: impl FnMut(&LocalFile) -> Result<String, StoreError>,
     ) -> Result<(), StoreError> {
@@ -101,7 +101,7 @@ impl ReportUpload<'_> {
     }
 
     /// Writes `stored.json`.
-    pub fn save(&self) -> Result<(), StoreError> {
+    pub(crate) fn save(&self) -> Result<(), StoreError> {
         self.manifest
             .write(self.folder)
             .map_err(|failure| StoreError::Local(failure.error.to_string()))
@@ -110,7 +110,7 @@ impl ReportUpload<'_> {
 
 /// A store that names files by their SHA-256, so that no file is stored twice or overwrites
 /// another.
-pub trait ContentStore {
+pub(crate) trait ContentStore {
     /// Returns the location that a file has, or will have.
     fn location(&self, file: &LocalFile) -> String;
 

@@ -19,7 +19,7 @@ const ENDPOINT_VARIABLES: [&str; 2] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"
 const REGION_VARIABLES: [&str; 2] = ["AWS_REGION", "AWS_DEFAULT_REGION"];
 
 /// An S3 bucket and prefix.
-pub struct BucketStore {
+pub(crate) struct BucketStore {
     runtime: Runtime,
     client: FileBucket,
     /// The `s3://` URL as given, without a trailing slash.
@@ -33,7 +33,10 @@ pub struct BucketStore {
 ///
 /// # Errors
 /// The URL does not name a valid bucket, or the credentials are missing.
-pub fn open_bucket(flag: &str, address: &str) -> Result<(FileBucket, StoreSettings), Failure> {
+pub(crate) fn open_bucket(
+    flag: &str,
+    address: &str,
+) -> Result<(FileBucket, StoreSettings), Failure> {
     let read_first_set = |names: [&str; 2]| {
         names
             .into_iter()
@@ -64,7 +67,7 @@ impl BucketStore {
     ///
     /// # Errors
     /// As [`open_bucket`].
-    pub fn new(address: &str) -> Result<Self, Failure> {
+    pub(crate) fn new(address: &str) -> Result<Self, Failure> {
         let (client, settings) = open_bucket("--store", address)?;
         let url = settings.place;
         let endpoint_suffix = if settings.endpoint.is_empty() {

@@ -25,10 +25,10 @@ const MAX_JSON_BYTES: u64 = 4 << 20;
 /// Number of characters of a server's error message that are shown.
 const MAX_QUOTED_CHARS: usize = 300;
 /// Content type of uploaded files.
-pub const BINARY: &str = "application/octet-stream";
+pub(crate) const BINARY: &str = "application/octet-stream";
 
 /// An HTTP client for one host, with that host's token.
-pub struct Client {
+pub(crate) struct Client {
     agent: Agent,
     token: Option<Zeroizing<String>>,
     /// Name of the token's environment variable, for error messages.
@@ -38,7 +38,7 @@ pub struct Client {
 }
 
 /// A response whose body has been parsed.
-pub struct JsonResponse {
+pub(crate) struct JsonResponse {
     pub status: StatusCode,
     /// Null if the body is not JSON.
     pub body: Value,
@@ -46,7 +46,7 @@ pub struct JsonResponse {
 
 impl Client {
     /// Creates a client with a token that must not be sent to any other host.
-    pub fn new(url: &StoreUrl, token: Credential) -> Self {
+    pub(crate) fn new(url: &StoreUrl, token: Credential) -> Self {
         let mut config = client_config()
             .http_status_as_error(false)
             .max_redirects(0)
@@ -71,7 +71,7 @@ impl Client {
     }
 
     /// Creates a client that sends its token as `X-API-Key`.
-    pub fn with_api_key(url: &StoreUrl, key: Credential) -> Self {
+    pub(crate) fn with_api_key(url: &StoreUrl, key: Credential) -> Self {
         Self {
             is_api_key: true,
             ..Self::new(url, key)
@@ -87,12 +87,12 @@ impl Client {
     }
 
     /// Sends a GET request.
-    pub fn get(&self, url: &str) -> Result<Response<Body>, StoreError> {
+    pub(crate) fn get(&self, url: &str) -> Result<Response<Body>, StoreError> {
         self.get_with(url, &[])
     }
 
     /// Sends a GET request with these headers.
-    pub fn get_with(
+    pub(crate) fn get_with(
         &self,
         url: &str,
         headers: &[(&str, &str)],
@@ -108,22 +108,22 @@ impl Client {
     }
 
     /// Sends a GET request, and parses the response.
-    pub fn get_json(&self, url: &str) -> Result<JsonResponse, StoreError> {
+    pub(crate) fn get_json(&self, url: &str) -> Result<JsonResponse, StoreError> {
         read_json(self.get(url)?)
     }
 
     /// Begins a PUT request, for [`send_stream`].
-    pub fn put(&self, url: &str) -> RequestBuilder<WithBody> {
+    pub(crate) fn put(&self, url: &str) -> RequestBuilder<WithBody> {
         self.with_token(self.agent.put(url))
     }
 
     /// Begins a POST request, for [`send_stream`] or [`send_bytes`].
-    pub fn post(&self, url: &str) -> RequestBuilder<WithBody> {
+    pub(crate) fn post(&self, url: &str) -> RequestBuilder<WithBody> {
         self.with_token(self.agent.post(url))
     }
 
     /// Begins a POST request that completes an upload, which may take the server minutes.
-    pub fn post_finish(&self, url: &str) -> RequestBuilder<WithBody> {
+    pub(crate) fn post_finish(&self, url: &str) -> RequestBuilder<WithBody> {
         self.post(url)
             .config()
             .timeout_recv_response(Some(FINISH_TIMEOUT))
@@ -133,7 +133,7 @@ impl Client {
 
     /// Makes a server's message safe to print: short, without control characters, and without the
     /// token if the server repeats it.
-    pub fn quote(&self, message: &str) -> String {
+    pub(crate) fn quote(&self, message: &str) -> String {
         let message = match self.token.as_ref().map(|token| token.trim()) {
             Some(token) if !token.is_empty() => message.replace(token, "…"),
             _ => message.to_owned(),
@@ -142,7 +142,7 @@ impl Client {
     }
 
     /// Converts an unexpected HTTP status into an error.
-    pub fn status_error(&self, status: StatusCode) -> StoreError {
+    pub(crate) fn status_error(&self, status: StatusCode) -> StoreError {
         let code = status.as_u16();
         let unauthorised_error = || {
             let required_token = if self.token.is_some() {
@@ -181,7 +181,7 @@ impl Client {
 }
 
 /// Sends a request whose body is small.
-pub fn send_bytes(
+pub(crate) fn send_bytes(
     request: RequestBuilder<WithBody>,
     body: &[u8],
 ) -> Result<Response<Body>, StoreError> {
@@ -190,7 +190,7 @@ pub fn send_bytes(
 
 /// Sends the next `length` bytes of a stream, with `Expect: 100-continue`. Otherwise, a server that
 /// rejects the token closes the connection during the upload, which looks like a network failure.
-pub fn send_stream(
+pub(crate) fn send_stream(
     request: RequestBuilder<WithBody>,
     body: impl Read,
     length: u64,
@@ -203,7 +203,7 @@ pub fn send_stream(
 }
 
 /// Reads the body of a response that should be small.
-pub fn read_small_body(response: Response<Body>) -> Result<Vec<u8>, StoreError> {
+pub(crate) fn read_small_body(response: Response<Body>) -> Result<Vec<u8>, StoreError> {
     let mut bytes = Vec::new();
     let mut reader = response.into_body().into_reader().take(MAX_JSON_BYTES);
     reader
@@ -213,7 +213,7 @@ pub fn read_small_body(response: Response<Body>) -> Result<Vec<u8>, StoreError> 
 }
 
 /// Reads a response that should be JSON.
-pub fn read_json(response: Response<Body>) -> Result<JsonResponse, StoreError> {
+pub(crate) fn read_json(response: Response<Body>) -> Result<JsonResponse, StoreError> {
     Ok(JsonResponse {
         status: response.status(),
         body: serde_json::from_slice(&read_small_body(response)?).unwrap_or_default(),
@@ -221,7 +221,7 @@ pub fn read_json(response: Response<Body>) -> Result<JsonResponse, StoreError> {
 }
 
 /// Describes a response whose body broke off.
-pub fn incomplete_response(error: std::io::Error) -> StoreError {
+pub(crate) fn incomplete_response(error: std::io::Error) -> StoreError {
     StoreError::Unavailable(format!("sent an incomplete response: {error}"))
 }
 

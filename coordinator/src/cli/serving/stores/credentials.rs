@@ -12,20 +12,20 @@ use serde_json::Value;
 use zeroize::Zeroizing;
 
 /// Environment variable with the Solana key that signs Arweave uploads.
-pub const ARWEAVE_KEY_VARIABLE: &str = "OBELYSK_ARWEAVE_KEY";
+pub(crate) const ARWEAVE_KEY_VARIABLE: &str = "OBELYSK_ARWEAVE_KEY";
 /// Environment variable with the Solana key that signs and pays for uploads to Irys.
-pub const IRYS_KEY_VARIABLE: &str = "IRYS_TOKEN";
+pub(crate) const IRYS_KEY_VARIABLE: &str = "IRYS_TOKEN";
 /// Environment variable with a marketplace's API key.
-pub const MARKETPLACE_KEY_VARIABLE: &str = "MARKETPLACE_API_KEY";
+pub(crate) const MARKETPLACE_KEY_VARIABLE: &str = "MARKETPLACE_API_KEY";
 
 /// A secret, if it is set, and the environment variable that holds or would hold it.
-pub struct Credential {
+pub(crate) struct Credential {
     pub value: Option<Zeroizing<String>>,
     pub variable: String,
 }
 
 /// The credentials for the stores of one command.
-pub struct Credentials {
+pub(crate) struct Credentials {
     /// Whether at most one host needs a token. Only then may the generic token variable be used.
     is_single_host: bool,
     arweave_key: Option<Zeroizing<String>>,
@@ -38,7 +38,7 @@ impl Credentials {
     ///
     /// # Errors
     /// Two hosts map to the same token variable, and that variable is set.
-    pub fn new(web_urls: &[&StoreUrl], arweave_urls: &[&StoreUrl]) -> Result<Self, Failure> {
+    pub(crate) fn new(web_urls: &[&StoreUrl], arweave_urls: &[&StoreUrl]) -> Result<Self, Failure> {
         let arweave_key = variable(ARWEAVE_KEY_VARIABLE);
         let mut urls_using_tokens = web_urls.to_vec();
         if arweave_key.is_none() {
@@ -72,7 +72,7 @@ impl Credentials {
     ///
     /// # Errors
     /// The generic token variable is set, but several hosts would receive it.
-    pub fn bearer_token(&mut self, url: &StoreUrl) -> Result<Credential, Failure> {
+    pub(crate) fn bearer_token(&mut self, url: &StoreUrl) -> Result<Credential, Failure> {
         let mut token = self.read_token(url)?;
         if token
             .value
@@ -93,7 +93,7 @@ impl Credentials {
     ///
     /// # Errors
     /// The variable is not set, or holds a private key.
-    pub fn marketplace_key(&self) -> Result<Credential, Failure> {
+    pub(crate) fn marketplace_key(&self) -> Result<Credential, Failure> {
         match variable(MARKETPLACE_KEY_VARIABLE) {
             Some(key) if self.is_signing_key(&key) => Err(Failure::input(format!(
                 "{MARKETPLACE_KEY_VARIABLE} holds a private key, which must not be sent: set it \
@@ -121,7 +121,7 @@ impl Credentials {
     ///
     /// # Errors
     /// The generic token variable is set, but several hosts would use it.
-    pub fn signing_key(&mut self, url: &StoreUrl) -> Result<Credential, Failure> {
+    pub(crate) fn signing_key(&mut self, url: &StoreUrl) -> Result<Credential, Failure> {
         if self.arweave_key.is_none() {
             let token = self.read_token(url)?;
             if token.value.is_some() {

@@ -11,13 +11,13 @@ use zeroize::Zeroizing;
 const ED25519_SIGNATURE_TYPE: u16 = 2;
 /// Size of an item without its data: the signature's type, the signature, the owner, and
 /// [`EMPTY_FIELDS`].
-pub const HEADER_BYTES: u64 = 2 + 64 + 32 + EMPTY_FIELDS.len() as u64;
+pub(crate) const HEADER_BYTES: u64 = 2 + 64 + 32 + EMPTY_FIELDS.len() as u64;
 /// No target and no anchor (2 bytes), then a tag count and a tag length of zero (16 bytes).
 const EMPTY_FIELDS: [u8; 18] = [0; 18];
 
 /// A signed item without target, anchor or tags. It is the same for a given wallet and content, so
 /// a repeated upload is not paid twice.
-pub struct DataItem {
+pub(crate) struct DataItem {
     header: Vec<u8>,
     /// The digest of the signature. It cannot refer to other data.
     pub id: Digest,
@@ -27,7 +27,7 @@ pub struct DataItem {
 
 impl DataItem {
     /// Signs a file, reading it once.
-    pub fn sign(wallet: &Ed25519KeyPair, file: &LocalFile) -> io::Result<Self> {
+    pub(crate) fn sign(wallet: &Ed25519KeyPair, file: &LocalFile) -> io::Result<Self> {
         let owner = wallet.public_key().as_ref();
         let signature_type = ED25519_SIGNATURE_TYPE.to_string();
         // ANS-104 signs the format's name and version, the signature type, the owner, the target,
@@ -54,7 +54,7 @@ impl DataItem {
     }
 
     /// Returns the item's bytes, given those of the signed file.
-    pub fn stream(&self, data: File) -> impl Read {
+    pub(crate) fn stream(&self, data: File) -> impl Read {
         self.header.as_slice().chain(data)
     }
 }
@@ -75,7 +75,7 @@ fn deep_hash(blobs: &[(Digest, u64)]) -> Digest {
 }
 
 /// Decodes a key given as a JSON array of bytes or in base58.
-pub fn decode_key(text: &str) -> Option<Zeroizing<Vec<u8>>> {
+pub(crate) fn decode_key(text: &str) -> Option<Zeroizing<Vec<u8>>> {
     let text = text.trim();
     serde_json::from_str(text)
         .ok()
@@ -85,7 +85,7 @@ pub fn decode_key(text: &str) -> Option<Zeroizing<Vec<u8>>> {
 
 /// Parses a wallet key: 64 bytes (seed and public key) or 32 bytes (seed only), as a JSON array or
 /// in base58.
-pub fn parse_wallet(text: &str) -> Option<Ed25519KeyPair> {
+pub(crate) fn parse_wallet(text: &str) -> Option<Ed25519KeyPair> {
     let bytes = decode_key(text)?;
     match bytes.split_at_checked(32)? {
         (seed, []) => Ed25519KeyPair::from_seed_unchecked(seed).ok(),

@@ -12,14 +12,14 @@ use std::io::{Error, ErrorKind};
 use std::path::{Path, PathBuf};
 
 /// A local folder used as a store.
-pub struct FolderStore {
+pub(crate) struct FolderStore {
     path: PathBuf,
     name: String,
 }
 
 impl FolderStore {
     /// Creates a store for this path, which does not have to exist yet.
-    pub fn new(path: &Path) -> std::io::Result<Self> {
+    pub(crate) fn new(path: &Path) -> std::io::Result<Self> {
         let path = std::path::absolute(path)?;
         Ok(Self {
             name: format!("dir:{}", path.display()),

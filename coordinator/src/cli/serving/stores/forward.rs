@@ -13,7 +13,7 @@ use std::path::Path;
 ///
 /// # Errors
 /// The store is not a permanent one, or its key is invalid.
-pub fn open_forwarder(spec: &str) -> Result<Box<dyn Forwarder>, Failure> {
+pub(crate) fn open_forwarder(spec: &str) -> Result<Box<dyn Forwarder>, Failure> {
     let invalid = |reason: &dyn std::fmt::Display| {
         Failure::input(format!(
             "the relay's setting `forward_to` is invalid: {reason}"

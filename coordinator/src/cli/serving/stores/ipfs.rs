@@ -17,7 +17,7 @@ use ureq::http::Response;
 const SCHEME: &str = "ipfs://";
 
 /// An IPFS node used as a store.
-pub struct IpfsStore {
+pub(crate) struct IpfsStore {
     client: Client,
     url: StoreUrl,
     name: String,
@@ -25,7 +25,7 @@ pub struct IpfsStore {
 
 impl IpfsStore {
     /// Creates a store for the node whose RPC API is at this URL.
-    pub fn new(url: StoreUrl, token: Credential) -> Self {
+    pub(crate) fn new(url: StoreUrl, token: Credential) -> Self {
         let name = format!("ipfs:{}", url.base());
         Self {
             client: Client::new(&url, token),

@@ -13,7 +13,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 
 /// A file on this machine, with the size and digest that its copies must have.
 #[derive(Clone, Debug)]
-pub struct LocalFile {
+pub(crate) struct LocalFile {
     pub path: PathBuf,
     /// SHA-256 of the content, in hexadecimal.
     pub sha256: String,
@@ -22,7 +22,7 @@ pub struct LocalFile {
 
 impl LocalFile {
     /// Hashes the file at `path`.
-    pub fn open(path: &Path) -> io::Result<Self> {
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let (digest, bytes) = hash_stream(&SHA256, File::open(path)?)?;
         Ok(Self {
             path: path.to_owned(),
@@ -32,30 +32,30 @@ impl LocalFile {
     }
 
     /// Returns the file's name without its folder.
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         let name = self.path.file_name().unwrap_or_default();
         name.to_string_lossy().into_owned()
     }
 
     /// Opens the file for reading.
-    pub fn reader(&self) -> Result<File, StoreError> {
+    pub(crate) fn reader(&self) -> Result<File, StoreError> {
         File::open(&self.path).map_err(|error| self.read_error(&error))
     }
 
     /// Describes a failure to read the file, for which the store is not to blame.
-    pub fn read_error(&self, error: &io::Error) -> StoreError {
+    pub(crate) fn read_error(&self, error: &io::Error) -> StoreError {
         StoreError::Local(format!("cannot read {}: {error}", self.path.display()))
     }
 
     /// Returns whether a copy has this file's content. Reads at most one byte more than its size.
-    pub fn matches(&self, copy: impl Read) -> io::Result<bool> {
+    pub(crate) fn matches(&self, copy: impl Read) -> io::Result<bool> {
         let (digest, _) = hash_stream(&SHA256, copy.take(self.bytes.saturating_add(1)))?;
         Ok(hex(digest.as_ref()) == self.sha256)
     }
 }
 
 /// Returns the digest and the length of a stream.
-pub fn hash_stream(
+pub(crate) fn hash_stream(
     algorithm: &'static Algorithm,
     mut stream: impl Read,
 ) -> io::Result<(Digest, u64)> {

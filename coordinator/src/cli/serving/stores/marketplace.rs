@@ -22,12 +22,12 @@ use serde_json::json;
 use std::io::{self, Cursor, Read};
 
 /// Environment variable with the marketplace's URL. There is no default.
-pub const MARKETPLACE_URL_VARIABLE: &str = "MARKETPLACE_URL";
+pub(crate) const MARKETPLACE_URL_VARIABLE: &str = "MARKETPLACE_URL";
 /// Number of bytes encoded at once. As a multiple of three, it needs no padding.
 const BASE64_BLOCK_BYTES: u64 = 48 << 10;
 
 /// A marketplace, or a relay that is reached by its URL.
-pub struct MarketplaceStore {
+pub(crate) struct MarketplaceStore {
     client: Client,
     url: StoreUrl,
     name: String,
@@ -42,7 +42,7 @@ impl MarketplaceStore {
     ///
     /// # Errors
     /// The variable is not set, or is not a valid URL.
-    pub fn new(
+    pub(crate) fn new(
         key: Credential,
         may_publish: bool,
         allows_permanent: bool,

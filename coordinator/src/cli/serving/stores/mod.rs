@@ -30,19 +30,19 @@ use crate::cli::tools::secrets::loaded::variable;
 use arweave::ArweaveStore;
 use backend::{ReportUpload, Store, StoreError};
 use credentials::Credentials;
-pub use credentials::{IRYS_KEY_VARIABLE, MARKETPLACE_KEY_VARIABLE};
-pub use forward::open_forwarder;
+pub(crate) use credentials::{IRYS_KEY_VARIABLE, MARKETPLACE_KEY_VARIABLE};
+pub(crate) use forward::open_forwarder;
 use marketplace::{MARKETPLACE_URL_VARIABLE, MarketplaceStore};
-pub use relay::ClusterSelection;
+pub(crate) use relay::ClusterSelection;
 use relay::RelayStore;
 use serde::{Deserialize, Serialize};
-pub use size::{ReportSize, estimate_proof_bytes};
+pub(crate) use size::{ReportSize, estimate_proof_bytes};
 use spec::StoreSpec;
 use std::path::{Path, PathBuf};
-pub use storage_manifest::{FILE, StorageManifest, sha256};
+pub(crate) use storage_manifest::{FILE, StorageManifest, sha256};
 
 /// The configured stores, in the order in which they are tried.
-pub struct Stores {
+pub(crate) struct Stores {
     stores: Vec<Box<dyn Store>>,
     is_private: bool,
     /// Warnings about credentials, shown before the first upload.
@@ -51,7 +51,7 @@ pub struct Stores {
 
 /// Tells the user where a stored report is.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Uploaded {
+pub(crate) struct Uploaded {
     /// The store's label.
     store: String,
     /// The location of `report.json`, unless it may contain a secret.
@@ -64,7 +64,7 @@ pub struct Uploaded {
 
 impl Uploaded {
     /// Prints the locations of the report, its page and its key.
-    pub fn print(&self, out: &Out) {
+    pub(crate) fn print(&self, out: &Out) {
         out.field("stored at", self.report.as_ref().unwrap_or(&self.store));
         if let Some(page) = &self.page {
             let hint = if self.store == relay::LABEL {
@@ -90,7 +90,7 @@ impl Stores {
     /// # Errors
     /// A store is invalid, its credentials are missing, or it is public and permanent while the
     /// report is unencrypted and `--permanent` was not given.
-    pub fn open(
+    pub(crate) fn open(
         args: &StoreArgs,
         has_recipients: bool,
         cluster: &ClusterSelection,
@@ -141,12 +141,12 @@ impl Stores {
     }
 
     /// Returns whether no store is configured.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.stores.is_empty()
     }
 
     /// Returns whether every file must be encrypted before it is uploaded.
-    pub const fn is_private(&self) -> bool {
+    pub(crate) const fn is_private(&self) -> bool {
         self.is_private
     }
 
@@ -155,7 +155,7 @@ impl Stores {
     ///
     /// # Errors
     /// A store rejects its credentials, or no store has the space, quota or funds.
-    pub fn check_capacity(&self, out: &Out, size: ReportSize) -> Result<(), Failure> {
+    pub(crate) fn check_capacity(&self, out: &Out, size: ReportSize) -> Result<(), Failure> {
         let mut reasons = Vec::new();
         for store in &self.stores {
             let label = store.label();
@@ -187,7 +187,7 @@ impl Stores {
     /// # Errors
     /// No store is available, or a store has a problem that the user must fix first. Calling this
     /// again resumes the upload.
-    pub fn upload(
+    pub(crate) fn upload(
         &self,
         out: &Out,
         folder: &Path,

@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// The store's name in messages.
-pub const LABEL: &str = "the cluster's relay";
+pub(crate) const LABEL: &str = "the cluster's relay";
 /// The `format` in a relay's limits, which tells it from a marketplace.
 const FORMAT: &str = "obelysk.relay/1";
 /// An upload that the relay interrupts, because it is busy or has another offset, is tried this
@@ -31,7 +31,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(700);
 /// Selects the cluster whose relay is used. By default, it is the one that the home folder belongs
 /// to.
 #[derive(Clone)]
-pub struct ClusterSelection {
+pub(crate) struct ClusterSelection {
     pub home: Home,
     /// The value of `--coordinator`.
     pub coordinator: Option<String>,
@@ -80,7 +80,7 @@ impl From<StoreError> for AttemptError {
 }
 
 /// A session with a relay.
-pub struct Relay<'a> {
+pub(crate) struct Relay<'a> {
     client: &'a Client,
     url: &'a StoreUrl,
     limits: Limits,
@@ -88,7 +88,10 @@ pub struct Relay<'a> {
 
 impl<'a> Relay<'a> {
     /// Fetches the owner's limits. Returns `None` if the server is not a relay.
-    pub fn connect(client: &'a Client, url: &'a StoreUrl) -> Result<Option<Self>, StoreError> {
+    pub(crate) fn connect(
+        client: &'a Client,
+        url: &'a StoreUrl,
+    ) -> Result<Option<Self>, StoreError> {
         let response = client.get_json(&format!("{}api/v1/relay/limits", url.base()))?;
         if response.status == 200 && response.body["format"] == FORMAT {
             let limits = serde_json::from_value(response.body).map_err(|_| not_a_relay())?;
@@ -106,7 +109,7 @@ impl<'a> Relay<'a> {
     }
 
     /// Compares a report's size with the owner's limits and quota.
-    pub fn check_capacity(&self, size: ReportSize) -> Result<(), StoreError> {
+    pub(crate) fn check_capacity(&self, size: ReportSize) -> Result<(), StoreError> {
         let limits = &self.limits;
         let needed = format_size(size.total_bytes);
         let reason = if size.total_bytes > limits.max_report_bytes || size.files > limits.max_files
@@ -133,7 +136,7 @@ impl<'a> Relay<'a> {
 
     /// Uploads a report. With `allows_permanent` (the `--permanent` flag), the relay may forward it
     /// to a permanent network even if some files are readable.
-    pub fn upload(
+    pub(crate) fn upload(
         &self,
         report: &mut ReportUpload<'_>,
         allows_permanent: bool,
@@ -244,7 +247,7 @@ fn parse_report(body: Value, files: &[LocalFile]) -> Result<RemoteReport, StoreE
 }
 
 /// Converts an error response, with the server's own explanation if it has one.
-pub fn response_error(client: &Client, response: &JsonResponse) -> StoreError {
+pub(crate) fn response_error(client: &Client, response: &JsonResponse) -> StoreError {
     let Some(message) = response.body["error"]["message"].as_str() else {
         return client.status_error(response.status);
     };
@@ -265,7 +268,7 @@ fn not_a_relay() -> StoreError {
 }
 
 /// The relay of the user's cluster. Its URL and key come from the coordinator.
-pub struct RelayStore {
+pub(crate) struct RelayStore {
     cluster: ClusterSelection,
     coordinator: Option<CoordinatorAddress>,
     name: String,
@@ -277,7 +280,7 @@ impl RelayStore {
     ///
     /// # Errors
     /// The coordinator's address is malformed.
-    pub fn new(cluster: &ClusterSelection, allows_permanent: bool) -> Result<Self, Failure> {
+    pub(crate) fn new(cluster: &ClusterSelection, allows_permanent: bool) -> Result<Self, Failure> {
         let address = cluster.coordinator.as_deref();
         let coordinator = address.map(str::parse).transpose()?;
         // A report that was stored for one member is not stored for another. An unusable credential

@@ -7,7 +7,7 @@ use obelysk_runtime::register::limits::proof_bytes;
 
 /// The size of a report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReportSize {
+pub(crate) struct ReportSize {
     pub files: u64,
     pub total_bytes: u64,
     pub largest_file_bytes: u64,
@@ -16,7 +16,7 @@ pub struct ReportSize {
 impl ReportSize {
     /// Adds `count` files of `bytes` bytes each.
     #[must_use]
-    pub fn with_files(self, count: u64, bytes: u64) -> Self {
+    pub(crate) fn with_files(self, count: u64, bytes: u64) -> Self {
         Self {
             files: self.files.saturating_add(count),
             total_bytes: self.total_bytes.saturating_add(count.saturating_mul(bytes)),
@@ -27,7 +27,7 @@ impl ReportSize {
 
 /// Estimates the size of a model's proof in its default mode. It depends little on the number of
 /// tokens.
-pub fn estimate_proof_bytes(model: &ModelFolder) -> u64 {
+pub(crate) fn estimate_proof_bytes(model: &ModelFolder) -> u64 {
     let registered = &model.registered;
     // A model without any proof is refused later, with the reason.
     stored::model::separate_proof_bytes(registered)

@@ -4,7 +4,7 @@ use super::store_url::{StoreUrl, UrlError};
 
 /// The reason why a `--store` value is invalid.
 #[derive(Debug, thiserror::Error)]
-pub enum SpecError {
+pub(crate) enum SpecError {
     #[error(
         "give dir:PATH, s3://BUCKET/PREFIX, https://HOST/PATH/, ipfs:ADDRESS, arweave:HOST, irys, \
          marketplace, relay or auto"
@@ -15,7 +15,7 @@ pub enum SpecError {
 }
 
 /// A parsed `--store` value.
-pub enum StoreSpec {
+pub(crate) enum StoreSpec {
     /// Irys, a marketplace and the cluster's relay, as far as they are configured.
     Auto,
     Folder(String),
@@ -31,7 +31,7 @@ pub enum StoreSpec {
 
 impl StoreSpec {
     /// Parses one value.
-    pub fn parse(text: &str) -> Result<Self, SpecError> {
+    pub(crate) fn parse(text: &str) -> Result<Self, SpecError> {
         let text = text.trim();
         let (kind, rest) = text.split_once(':').unwrap_or((text, ""));
         match (kind.to_ascii_lowercase().as_str(), rest) {
@@ -52,7 +52,7 @@ impl StoreSpec {
 
     /// Returns whether reports are encrypted unless `--privacy public` is given. This is so where
     /// the command line does not show who receives them.
-    pub const fn is_private_by_default(&self) -> bool {
+    pub(crate) const fn is_private_by_default(&self) -> bool {
         matches!(
             self,
             Self::Auto | Self::Irys(_) | Self::Marketplace | Self::Relay

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// File name of the manifest in the report's folder.
-pub const FILE: &str = "stored.json";
+pub(crate) const FILE: &str = "stored.json";
 /// The file by which a private report is recognised.
 const PRIVATE_REPORT: &str = "report.json.age";
 /// Value of the manifest's `format` key: the name and version of this file format.
@@ -22,7 +22,7 @@ const MAX_MANIFEST_BYTES: u64 = 64 << 20;
 
 /// The content of `stored.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct StorageManifest {
+pub(crate) struct StorageManifest {
     format: String,
     /// Digest of the report's inputs. A report with other inputs replaces this report.
     made_from: String,
@@ -43,7 +43,7 @@ pub struct StorageManifest {
 
 /// A file of a report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredFile {
+pub(crate) struct StoredFile {
     /// File name in the report's folder.
     pub name: String,
     /// SHA-256 of the content, which is also the file's name in a store.
@@ -55,7 +55,7 @@ pub struct StoredFile {
 }
 
 /// Returns the SHA-256 of `bytes` in hexadecimal.
-pub fn sha256(bytes: &[u8]) -> String {
+pub(crate) fn sha256(bytes: &[u8]) -> String {
     crate::cli::common::output::hex(digest(&SHA256, bytes).as_ref())
 }
 
@@ -83,7 +83,7 @@ impl StoredFile {
 
 impl StorageManifest {
     /// Creates a manifest for files that have not been uploaded yet.
-    pub fn new(
+    pub(crate) fn new(
         folder: &Path,
         names: impl Iterator<Item = String>,
         inputs_digest: String,
@@ -117,7 +117,7 @@ impl StorageManifest {
     ///
     /// # Errors
     /// The file is not in a format that this release can read.
-    pub fn read(folder: &Path) -> Result<Option<Self>, Failure> {
+    pub(crate) fn read(folder: &Path) -> Result<Option<Self>, Failure> {
         let path = folder.join(FILE);
         if !path.exists() {
             return Ok(None);
@@ -135,13 +135,13 @@ impl StorageManifest {
     }
 
     /// Returns whether the report was made from these inputs and all its files are intact.
-    pub fn is_current(&self, folder: &Path, inputs_digest: &str) -> bool {
+    pub(crate) fn is_current(&self, folder: &Path, inputs_digest: &str) -> bool {
         self.made_from == inputs_digest && self.files.iter().all(|file| file.is_intact(folder))
     }
 
     /// Deletes the files of a replaced report, except those in `except`. Files that were modified
     /// are left in place.
-    pub fn remove_files(&self, folder: &Path, except: &[String]) -> Result<(), Failure> {
+    pub(crate) fn remove_files(&self, folder: &Path, except: &[String]) -> Result<(), Failure> {
         let old_files = self
             .files
             .iter()
@@ -162,7 +162,7 @@ impl StorageManifest {
     }
 
     /// Returns the locations of all copies, including leftover copies.
-    pub fn locations(self) -> Vec<String> {
+    pub(crate) fn locations(self) -> Vec<String> {
         let current_locations = self.files.into_iter().filter_map(|file| file.address);
         let all_locations: BTreeSet<String> =
             self.left.into_iter().chain(current_locations).collect();
@@ -170,13 +170,13 @@ impl StorageManifest {
     }
 
     /// Returns whether all files have been uploaded to this store.
-    pub fn is_complete_at(&self, store: &str) -> bool {
+    pub(crate) fn is_complete_at(&self, store: &str) -> bool {
         self.place.as_deref() == Some(store) && self.files.iter().all(|file| file.address.is_some())
     }
 
     /// Selects the store to upload to. If the store changes, the earlier copies are recorded as
     /// leftovers.
-    pub fn select_store(&mut self, store: &str) {
+    pub(crate) fn select_store(&mut self, store: &str) {
         if self.place.as_deref() != Some(store) {
             let leftovers = self.files.iter_mut().filter_map(|file| file.address.take());
             self.left.extend(leftovers);
@@ -188,13 +188,13 @@ impl StorageManifest {
     }
 
     /// Records the location of an uploaded file.
-    pub fn record_upload(&mut self, index: usize, location: String) {
+    pub(crate) fn record_upload(&mut self, index: usize, location: String) {
         self.left.retain(|left| *left != location);
         self.files[index].address = Some(location);
     }
 
     /// Writes the manifest atomically.
-    pub fn write(&self, folder: &Path) -> Result<(), Failure> {
+    pub(crate) fn write(&self, folder: &Path) -> Result<(), Failure> {
         write_private(&folder.join(FILE), &serde_json::to_vec_pretty(self)?)
     }
 }

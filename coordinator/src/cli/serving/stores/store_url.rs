@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use ureq::http::Uri;
 
 /// Environment variable with the bearer token. It is used only if the command names a single host.
-pub const GENERIC_TOKEN_VARIABLE: &str = "OBELYSK_STORE_TOKEN";
+pub(crate) const GENERIC_TOKEN_VARIABLE: &str = "OBELYSK_STORE_TOKEN";
 
 /// The URL of a folder on a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoreUrl {
+pub(crate) struct StoreUrl {
     /// The full URL, with a trailing slash.
     base: String,
     scheme: String,
@@ -22,7 +22,7 @@ pub struct StoreUrl {
 /// The reason why a text is not a store's URL. The messages never quote it, because it may contain
 /// a secret.
 #[derive(Debug, thiserror::Error)]
-pub enum UrlError {
+pub(crate) enum UrlError {
     #[error("give a URL that begins with https://")]
     Scheme,
     #[error(
@@ -47,7 +47,7 @@ impl StoreUrl {
     /// # Errors
     /// The URL is malformed, has a query, a fragment or credentials, or uses neither HTTPS nor HTTP
     /// on loopback.
-    pub fn parse(text: &str) -> Result<Self, UrlError> {
+    pub(crate) fn parse(text: &str) -> Result<Self, UrlError> {
         let (scheme, rest) = text.split_once("://").ok_or(UrlError::Scheme)?;
         let scheme = scheme.to_ascii_lowercase();
         if rest.contains(['?', '#']) {
@@ -78,38 +78,38 @@ impl StoreUrl {
     }
 
     /// Like [`Self::parse`], but assumes `https://` if the text has no scheme.
-    pub fn parse_host(text: &str) -> Result<Self, UrlError> {
+    pub(crate) fn parse_host(text: &str) -> Result<Self, UrlError> {
         let scheme = if text.contains("://") { "" } else { "https://" };
         Self::parse(&format!("{scheme}{}", text.trim()))
     }
 
     /// Returns whether the URL has a path after its host.
-    pub fn has_path(&self) -> bool {
+    pub(crate) fn has_path(&self) -> bool {
         self.base.len() > self.label().len() + 1
     }
 
     /// Returns the full URL, with a trailing slash.
-    pub fn base(&self) -> &str {
+    pub(crate) fn base(&self) -> &str {
         &self.base
     }
 
     /// Returns the host name, with the port if the URL has one.
-    pub fn host(&self) -> &str {
+    pub(crate) fn host(&self) -> &str {
         &self.host
     }
 
     /// Returns whether the host is `localhost` or a loopback address.
-    pub const fn is_loopback(&self) -> bool {
+    pub(crate) const fn is_loopback(&self) -> bool {
         self.is_loopback
     }
 
     /// Returns only the scheme and host, for use in messages, because the path may be secret.
-    pub fn label(&self) -> String {
+    pub(crate) fn label(&self) -> String {
         format!("{}://{}", self.scheme, self.host)
     }
 
     /// Returns the name of the environment variable that holds the token for this specific host.
-    pub fn token_variable(&self) -> String {
+    pub(crate) fn token_variable(&self) -> String {
         let to_variable_char = |c: char| {
             if c.is_ascii_alphanumeric() {
                 c.to_ascii_uppercase()

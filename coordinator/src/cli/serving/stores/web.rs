@@ -8,14 +8,14 @@ use super::local_file::LocalFile;
 use super::store_url::StoreUrl;
 
 /// An HTTP server used as a store.
-pub struct WebStore {
+pub(crate) struct WebStore {
     client: Client,
     url: StoreUrl,
 }
 
 impl WebStore {
     /// Creates a store for this URL, with the token for its host.
-    pub fn new(url: StoreUrl, token: Credential) -> Self {
+    pub(crate) fn new(url: StoreUrl, token: Credential) -> Self {
         Self {
             client: Client::new(&url, token),
             url,

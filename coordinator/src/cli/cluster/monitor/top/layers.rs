@@ -58,7 +58,7 @@ fn describe_state(share: &Share) -> String {
 }
 
 /// Formats one line for each share, and then one for each generation stage.
-pub fn lines(shares: &[Share]) -> Vec<String> {
+pub(crate) fn lines(shares: &[Share]) -> Vec<String> {
     let line = |share: &Share, segments: &Range<u32>, state: String| {
         format!(
             "{:16} {:16} {:30} {state}",
@@ -84,7 +84,7 @@ pub fn lines(shares: &[Share]) -> Vec<String> {
 }
 
 /// Converts a share to JSON, for `--json` and the web page.
-pub fn to_json(share: &Share) -> Value {
+pub(crate) fn to_json(share: &Share) -> Value {
     json!({
         "model": share.model, "model_name": model_name(share), "node": share.node, "node_name": share.node_name,
         "first_segment": share.segments.start, "segments": share.segments.len(), "loaded": share.loaded, "resident": share.resident,

@@ -44,7 +44,7 @@ const KEY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state of the cluster at one point in time.
 #[derive(Debug)]
-pub struct Snapshot {
+pub(crate) struct Snapshot {
     taken_at: Instant,
     status: Status,
     workers: Vec<WorkerEntry>,
@@ -95,14 +95,14 @@ impl Watches {
 /// The latest snapshot, the previous snapshot (for computing rates), and the error of the last
 /// refresh if it failed.
 #[derive(Debug, Default)]
-pub struct TopState {
+pub(crate) struct TopState {
     latest: Option<Snapshot>,
     previous: Option<Snapshot>,
     error: Option<String>,
 }
 
 /// Runs `top`.
-pub fn run(out: &Out, home: &Home, args: &TopArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &TopArgs) -> Result<(), Failure> {
     let is_interactive = std::io::stdout().is_terminal() && !out.json && args.web.is_none();
     let runtime = runtime()?;
     // Connect before taking over the screen, so that bad credential files are reported as normal

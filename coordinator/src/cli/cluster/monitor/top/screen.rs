@@ -30,7 +30,7 @@ const LABEL_WIDTH: u16 = 9;
 const BAR_WIDTH: u32 = 10;
 
 /// Draws the latest snapshot, or the reason why there is none.
-pub fn draw(frame: &mut Frame<'_>, state: &TopState) {
+pub(crate) fn draw(frame: &mut Frame<'_>, state: &TopState) {
     let area = frame.area();
     let Some(snapshot) = &state.latest else {
         let text = state
@@ -65,7 +65,7 @@ pub fn draw(frame: &mut Frame<'_>, state: &TopState) {
 }
 
 /// Renders the same view as plain text, without empty lines.
-pub fn render_text(state: &TopState) -> String {
+pub(crate) fn render_text(state: &TopState) -> String {
     let lines = state.latest.as_ref().map_or(1, |snapshot| {
         6 + summary_lines(state, snapshot, PAGE_WIDTH).len()
             + snapshot.workers.len()

@@ -21,7 +21,7 @@ const DEVICE_REMEDY: &str = "fix this, then run the check again";
 
 /// Checks the machine and its selected GPUs, and adds the results to `checks`. The report has only
 /// these results, because the other checks name folders and addresses.
-pub fn run(
+pub(crate) fn run(
     out: &Out,
     home: &Home,
     requested: &DeviceChoice,

@@ -14,13 +14,13 @@ use obelysk_node::DeviceChoice;
 const OPTIONAL_GPU_REMEDY: &str = "no action is needed if this node proves on its CPU";
 
 /// Remedy shown if NCCL is missing or does not work.
-pub const NCCL_REMEDY: &str = "only generation on several GPUs and split proofs use NCCL; they also \
+pub(crate) const NCCL_REMEDY: &str = "only generation on several GPUs and split proofs use NCCL; they also \
                                work without it, but more slowly";
 /// Remedy shown if NCCL can copy, but is too old to sum.
 const OLD_NCCL_REMEDY: &str = "until then the GPUs generate in stages, which is slower";
 
 /// Formats a driver's version, which CUDA encodes as `1000 * major + 10 * minor`.
-pub fn cuda_version(version: u32) -> String {
+pub(crate) fn cuda_version(version: u32) -> String {
     format!("{}.{}", version / 1000, version % 1000 / 10)
 }
 
@@ -33,7 +33,7 @@ fn with_file(mut check: Check, kind: Kind) -> Check {
 }
 
 /// Probes this machine and checks it against the `requested` device.
-pub fn check_machine(requested: &DeviceChoice) -> Vec<Check> {
+pub(crate) fn check_machine(requested: &DeviceChoice) -> Vec<Check> {
     let report = probe::report();
     let name_file = |check: Check| match check.name.as_str() {
         "driver" => with_file(check, Kind::Driver),

@@ -16,7 +16,7 @@ const SLOW_S: f64 = 600.0;
 const MAX_MODELS: usize = 5;
 
 /// Measures the connection on which the token or the membership has just passed.
-pub async fn check(passed: &PassedCheck) -> Vec<Check> {
+pub(crate) async fn check(passed: &PassedCheck) -> Vec<Check> {
     if release_numbers(&passed.release) < FIRST_RELEASE.to_vec() {
         let detail = "not measured: the coordinator's release is too old for that";
         return vec![Check::passed("link", detail)];

@@ -23,7 +23,7 @@ fn nearest_existing(path: &Path) -> &Path {
 }
 
 /// Checks the free disk space for models.
-pub fn check_disk_space(root: &Path) -> Check {
+pub(crate) fn check_disk_space(root: &Path) -> Check {
     let existing = nearest_existing(root);
     match obelysk_model::fetch::space::free(existing) {
         Ok(free) if free >= MIN_FREE_DISK_BYTES => Check::passed(
@@ -49,7 +49,7 @@ pub fn check_disk_space(root: &Path) -> Check {
 }
 
 /// Checks that a node identity could be stored, by creating an anonymous temporary file.
-pub fn check_writable(state: &Path) -> Check {
+pub(crate) fn check_writable(state: &Path) -> Check {
     let existing = nearest_existing(state);
     match tempfile::tempfile_in(existing) {
         Ok(_) if ignores_modes(existing) => Check::warned(
@@ -72,7 +72,7 @@ pub fn check_writable(state: &Path) -> Check {
 
 /// Checks this machine's memory against the largest segment of each model. Without any models, it
 /// only reports the available memory.
-pub fn check_memory(home: &Home, models: &[String]) -> Vec<Check> {
+pub(crate) fn check_memory(home: &Home, models: &[String]) -> Vec<Check> {
     let names = if models.is_empty() {
         home.names()
     } else {
@@ -123,7 +123,7 @@ fn estimate_memory(folder: &ModelFolder) -> Result<u64, BuildError> {
 
 /// Returns a warning, with a remedy, if a node with `total` bytes of memory (0 if unknown) is too
 /// small for a model and may never get work on it.
-pub fn low_memory_warning(folder: &ModelFolder, total: u64) -> Option<String> {
+pub(crate) fn low_memory_warning(folder: &ModelFolder, total: u64) -> Option<String> {
     let needed_bytes = estimate_memory(folder)
         .ok()
         .filter(|needed_bytes| total > 0 && *needed_bytes > total)?;

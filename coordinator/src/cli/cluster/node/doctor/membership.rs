@@ -14,7 +14,7 @@ const MAX_FOLDERS: usize = 256;
 
 /// Loads the identity stored in `state`, if any, and adds a check of its certificate's remaining
 /// lifetime.
-pub fn load_identity(
+pub(crate) fn load_identity(
     state: &Path,
     token: Option<&Token>,
     checks: &mut Vec<Check>,
@@ -74,7 +74,7 @@ fn check_certificate(credential: &Credential, token: Option<&Token>, now: u64) -
 }
 
 /// Checks that a token has not expired, according to this machine's clock.
-pub fn token(token: &Token) -> Check {
+pub(crate) fn token(token: &Token) -> Check {
     let seconds_left = token.expires_unix_s.saturating_sub(unix_now());
     if seconds_left > 0 {
         Check::passed(
@@ -92,7 +92,7 @@ pub fn token(token: &Token) -> Check {
 
 /// Checks that the join token and the identity belong to the same cluster, by comparing their pins
 /// (fingerprints of the cluster's certificate authority).
-pub fn check_pins(credential: &Credential, token: Option<&Token>) -> Option<Check> {
+pub(crate) fn check_pins(credential: &Credential, token: Option<&Token>) -> Option<Check> {
     let token = token?;
     Some(if token.pin == credential.pin {
         Check::passed("pin", "token and identity name the same authority")
@@ -109,7 +109,7 @@ pub fn check_pins(credential: &Credential, token: Option<&Token>) -> Option<Chec
 
 /// Warns if a running process is using the identity. This only tries and releases the lock, and
 /// creates no file.
-pub fn check_in_use(state: &Path) -> Option<Check> {
+pub(crate) fn check_in_use(state: &Path) -> Option<Check> {
     let file = File::open(state.join("lock")).ok()?;
     match FileLock::try_from_file(file) {
         Ok(None) => {
@@ -128,7 +128,7 @@ pub fn check_in_use(state: &Path) -> Option<Check> {
 }
 
 /// Fails if another node folder in this home folder holds the same identity.
-pub fn check_copies(root: &Path, state: &Path, id: NodeKeyId) -> Option<Check> {
+pub(crate) fn check_copies(root: &Path, state: &Path, id: NodeKeyId) -> Option<Check> {
     let folders = std::fs::read_dir(root.join("nodes"))
         .into_iter()
         .flatten()

@@ -9,9 +9,9 @@ mod machine;
 mod membership;
 mod network;
 mod report;
-pub mod token;
+pub(crate) mod token;
 
-pub use machine::low_memory_warning;
+pub(crate) use machine::low_memory_warning;
 
 use super::join::state_folder;
 use super::join_token;
@@ -99,7 +99,7 @@ impl Check {
 }
 
 /// Runs all checks. If any fails, the command exits with the code for a rejection.
-pub fn run(out: &Out, home: &Home, args: &DoctorArgs) -> Result<(), Failure> {
+pub(crate) fn run(out: &Out, home: &Home, args: &DoctorArgs) -> Result<(), Failure> {
     let mut config = settings::read(args.config.as_deref())?;
     config.name = args.name.clone().unwrap_or(config.name);
     config.state = args.state.clone().unwrap_or(config.state);
@@ -223,7 +223,7 @@ pub fn run(out: &Out, home: &Home, args: &DoctorArgs) -> Result<(), Failure> {
 
 /// Checks what local proving needs: disk space for models, a writable `folder`, memory for
 /// `models`, and the device.
-pub fn check_local_machine(
+pub(crate) fn check_local_machine(
     out: &Out,
     home: &Home,
     folder: &Path,
@@ -243,7 +243,7 @@ pub fn check_local_machine(
 }
 
 /// Returns whether this machine has a usable GPU.
-pub fn has_gpu() -> bool {
+pub(crate) fn has_gpu() -> bool {
     let report = probe::report();
     report.driver.is_ok()
         && report.compiler.is_ok()

@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 
 /// Checks every address. An unreachable address is a failure only if all are unreachable, and
 /// otherwise a warning.
-pub async fn check_addresses(
+pub(crate) async fn check_addresses(
     addresses: &[CoordinatorAddress],
     cluster: Option<ClusterId>,
 ) -> Vec<Check> {
@@ -126,7 +126,7 @@ fn check_transport(
 
 /// Checks that the leader would admit this machine with the token. If so, it also returns the
 /// connection.
-pub async fn check_admission(
+pub(crate) async fn check_admission(
     addresses: &[CoordinatorAddress],
     token: &Token,
     name: &str,
@@ -146,7 +146,7 @@ pub async fn check_admission(
 
 /// Turns the refusal of a spent token into a warning, for a machine whose nodes may have spent it
 /// themselves. The wire has only the refusal's text.
-pub fn allow_spent_token(check: Check) -> Check {
+pub(crate) fn allow_spent_token(check: Check) -> Check {
     if check.outcome != Outcome::Failed || !check.detail.starts_with("this token has been used") {
         return check;
     }
@@ -158,7 +158,7 @@ pub fn allow_spent_token(check: Check) -> Check {
 }
 
 /// Checks that the node is still a member, and has not been excluded for a wrong result.
-pub async fn check_membership(
+pub(crate) async fn check_membership(
     addresses: &[CoordinatorAddress],
     credential: &Credential,
 ) -> (Check, Option<PassedCheck>) {
@@ -229,7 +229,7 @@ async fn query_leader(
     Err(LeaderError::Unreachable(last_error))
 }
 
-pub fn unreachable_check(name: &str, error: &TransportError) -> Check {
+pub(crate) fn unreachable_check(name: &str, error: &TransportError) -> Check {
     let remedy = match error {
         TransportError::Timeout(_) | TransportError::Lost(_) => {
             "check that the coordinator is running, and that every firewall, security group and \
@@ -268,7 +268,7 @@ fn check_mtu(name: &str, survey: &Survey) -> Check {
 }
 
 /// Splits a release into numbers for comparison. Non-numeric parts count as 0.
-pub fn release_numbers(release: &str) -> Vec<u64> {
+pub(crate) fn release_numbers(release: &str) -> Vec<u64> {
     release
         .split('.')
         .map(|part| part.parse().unwrap_or(0))

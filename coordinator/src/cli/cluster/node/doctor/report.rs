@@ -12,7 +12,7 @@ use serde::Serialize;
 use std::path::{Path, PathBuf};
 
 /// The report's path, unless `--report` gives another.
-pub const DEFAULT_PATH: &str = "obelysk-gpu-report.json";
+pub(crate) const DEFAULT_PATH: &str = "obelysk-gpu-report.json";
 /// Version of the report's layout. Adding a key does not change it.
 const FORMAT: u32 = 1;
 
@@ -45,7 +45,7 @@ struct System {
 
 /// One GPU of the machine, whether or not it was selected.
 #[derive(Serialize)]
-pub struct GpuReport {
+pub(crate) struct GpuReport {
     pub ordinal: usize,
     name: String,
     architecture: u32,
@@ -59,7 +59,7 @@ pub struct GpuReport {
 
 /// The time to compile and load a module of kernels.
 #[derive(Serialize)]
-pub struct ModuleLoad {
+pub(crate) struct ModuleLoad {
     pub module: &'static str,
     pub seconds: f64,
     /// Whether an earlier run had compiled the module, so that it was only loaded.
@@ -68,7 +68,7 @@ pub struct ModuleLoad {
 
 impl GpuReport {
     /// Describes a GPU that has not been checked yet.
-    pub fn new(info: &GpuInfo, driver: Option<u32>) -> Self {
+    pub(crate) fn new(info: &GpuInfo, driver: Option<u32>) -> Self {
         Self {
             ordinal: info.ordinal,
             name: info.name.clone(),
@@ -84,7 +84,7 @@ impl GpuReport {
 }
 
 /// Writes the report to `path`.
-pub fn write(
+pub(crate) fn write(
     path: &Path,
     home: &Home,
     machine: &probe::Report,

@@ -1,4 +1,4 @@
-//! Implements `obelysk token check`, which tells whether a new node of this release may start. A
+//! Implements `obelysk cluster token check`, which tells whether a new node of this release may start. A
 //! supervisor repeats it before `node join`, so that coordinators are upgraded before nodes.
 
 use super::{Check, Outcome, network, print_checks};
@@ -17,7 +17,7 @@ const MAX_IP_ADDRESSES: usize = 14;
 
 /// Arguments of `token check`.
 #[derive(Debug, clap::Args)]
-pub struct CheckArgs {
+pub(crate) struct CheckArgs {
     /// Join token, or `-` to read it from standard input.
     token: Option<String>,
     /// File that contains the join token [default: the token in $OBELYSK_TOKEN].
@@ -27,7 +27,7 @@ pub struct CheckArgs {
 
 /// Passes if the leader would admit a machine with the token, and no coordinator that responds has
 /// an older release. Spends no use of the token.
-pub async fn run(out: &Out, args: &CheckArgs) -> Result<(), Failure> {
+pub(crate) async fn run(out: &Out, args: &CheckArgs) -> Result<(), Failure> {
     let token = read_token(args.token.as_deref(), args.token_file.as_deref())?;
     let token = token.ok_or_else(|| {
         Failure::input("give a join token as the argument, with --token-file or in OBELYSK_TOKEN")
