@@ -33,6 +33,12 @@ impl State {
             return effects;
         }
         match input {
+            // A task is reported only on its own stream. Otherwise a node could end the lease with no failure
+            // counted, and take the step again and again.
+            Input::WorkDone { epoch, .. }
+            | Input::WorkFailed { epoch, .. }
+            | Input::WorkReturned { epoch, .. }
+                if self.is_task_lease(epoch) => {}
             Input::Tick => self.tick(&mut effects),
             Input::NodeJoined {
                 node,

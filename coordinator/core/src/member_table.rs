@@ -28,6 +28,8 @@ pub(super) struct Member {
     pub(super) task_offer: Option<TaskOffer>,
     /// Epoch of the node's latest lease on a task.
     pub(super) task_epoch: Option<u64>,
+    /// Time at which that lease was granted.
+    pub(super) task_since_ms: u64,
     pub(super) cores: u32,
     pub(super) connection_state: ConnectionState,
     /// Epoch of the lease on the node's device, whether live or expired. The node gets no other
@@ -58,6 +60,7 @@ impl Member {
             models: BTreeSet::new(),
             task_offer: None,
             task_epoch: None,
+            task_since_ms: 0,
             cores: 1,
             connection_state: ConnectionState::Quarantined,
             running_epoch: None,
@@ -145,9 +148,15 @@ impl Members {
     }
 
     /// Notes that a node's new lease is on a task, and returns its offer.
-    pub(super) fn start_task(&mut self, node: NodeId, epoch: u64) -> Option<&mut TaskOffer> {
+    pub(super) fn start_task(
+        &mut self,
+        node: NodeId,
+        epoch: u64,
+        now_ms: u64,
+    ) -> Option<&mut TaskOffer> {
         let member = self.by_node.get_mut(&node)?;
         member.task_epoch = Some(epoch);
+        member.task_since_ms = now_ms;
         member.task_offer.as_mut()
     }
 

@@ -115,6 +115,7 @@ impl State {
                 models,
                 task_offer: None,
                 task_epoch: None,
+                task_since_ms: 0,
                 cores,
                 connection_state,
                 running_epoch: running,

@@ -111,11 +111,17 @@ impl State {
             .settings
             .needs
             .count_in(resources.memory_bytes, resources.disk_bytes);
-        // A late task may never end, so it does not count against its machine.
+        // A late task may never end, so it does not count against its machine. One whose lease has ended
+        // cannot become late, and counts only until the job's timeout.
         let running = self.members.iter().filter(|(other, member)| {
-            let offer = member.running_task().and(member.task_offer.as_ref());
-            offer.is_some_and(|offer| offer.worker.machine() == worker.machine())
-                && !self.is_late(*other)
+            let Some((epoch, offer)) = member.running_task().zip(member.task_offer.as_ref()) else {
+                return false;
+            };
+            let is_given_up = match self.leases.get(epoch) {
+                Some(_) => self.is_late(*other),
+                None => self.now_ms - member.task_since_ms >= graph.settings.timeout_ms,
+            };
+            offer.worker.machine() == worker.machine() && !is_given_up
         });
         graph.has_access && graph.has_started && running.count() < capacity as usize
     }
@@ -184,7 +190,8 @@ impl State {
         out: &mut Vec<Effect>,
     ) {
         let graph = self.jobs.get_mut(&id).and_then(|job| job.graph.as_mut());
-        let Some((graph, offer)) = graph.zip(self.members.start_task(node, epoch)) else {
+        let Some((graph, offer)) = graph.zip(self.members.start_task(node, epoch, self.now_ms))
+        else {
             return;
         };
         let cached = graph

@@ -3,7 +3,7 @@
 //! Their items have the leases, shares, retries and hedges of all others. Only the results are in the ledger.
 //! A new leader's caller opens each job again with them, and so repeats no finished step.
 
-use obelysk_net::service::task_jobs::{Outcome, Spent, Step};
+use obelysk_net::service::task_jobs::{Outcome, Step};
 use obelysk_net::service::tasks::{Cause, TaskFailure};
 
 use crate::fact::{Fact, RunChange};
@@ -26,6 +26,11 @@ const SOURCE_PAUSE_MS: u64 = 3_000;
 impl State {
     pub(super) fn graph(&self, id: JobId) -> Option<&Graph> {
         self.jobs.get(&id)?.graph.as_deref()
+    }
+
+    pub(super) fn is_task_lease(&self, epoch: u64) -> bool {
+        let lease = self.leases.get(epoch);
+        lease.is_some_and(|lease| self.graph(lease.job).is_some())
     }
 
     /// Returns a job's graph for modification, and has it advanced afterwards.
@@ -126,7 +131,7 @@ impl State {
         node: NodeId,
         epoch: u64,
         id: JobId,
-        mut record: TaskRecord,
+        record: TaskRecord,
         out: &mut Vec<Effect>,
     ) {
         if let Some(lease) = self.close_lease(node, epoch) {
@@ -137,11 +142,6 @@ impl State {
             return;
         }
         if let Some(graph) = self.graph_mut(id) {
-            // A verified task needs one result, so a second, for a slow node, is not billed.
-            let mut earlier = graph.votes.results_of(record.result.task).iter();
-            if graph.is_verified() && earlier.any(|it| it.node != record.result.node) {
-                record.spent = Spent::default();
-            }
             graph.source_failing_since_ms.remove(&node);
             graph.add_result(node, record.result.clone());
         }

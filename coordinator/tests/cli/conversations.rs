@@ -327,8 +327,8 @@ fn branches_continue_their_turn_and_other_users_inherit_nothing() {
     let [first, second] = converse(&server, [greedy(), greedy()]);
     let branch = follow(&server, &first, 71, greedy());
     let of_other_user = follow(&server, &second, 70, json!({ "user": "other" }));
-    // The second turn's proof also has a row for the first turn's last token.
-    let expected = [rows(&first).map(|rows| rows + 1), None];
+    // The second turn's proof has one more common row, but would reveal that turn.
+    let expected = [rows(&first), None];
     assert_eq!(
         inherited(&home, &server, &[branch, of_other_user]),
         expected

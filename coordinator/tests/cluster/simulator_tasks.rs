@@ -371,7 +371,8 @@ impl Simulation {
         });
         let mut duration = 100 + self.random.below(20);
         if self.nodes[&key].hangs {
-            return;
+            // It also tries to end the lease with a message that is meant for proofs.
+            return self.later(duration, Input::WorkReturned { node, epoch });
         }
         if self.faults_left > 0 && self.random.percent(15) {
             self.faults_left -= 1;
@@ -534,6 +535,18 @@ fn a_task_that_hangs_is_given_to_another_node_too() {
     assert!(simulation.has_succeeded(JOB));
     assert_eq!(simulation.starts.len(), 3);
     assert!(simulation.starts[2].at_ms > 10 * POLICY.lease_ms);
+}
+
+#[test]
+fn a_task_that_hangs_does_not_fill_its_machine_for_ever() {
+    let mut simulation = Simulation::new(0, &[1, 1, 3]);
+    simulation.node(1).hangs = true;
+    let mut settings = settings(TaskCheck::Vote(2));
+    settings.needs.memory_bytes = MEMORY_BYTES / 2;
+    simulation.submit_flat(JOB, settings, 4, (1, 1));
+    simulation.run_to_end();
+    assert!(simulation.has_succeeded(JOB));
+    assert!(simulation.starts.iter().any(|it| it.node == Id([1; 32])));
 }
 
 #[test]

@@ -236,13 +236,13 @@ fn an_int8_decoder_runs_on_the_cpu_and_leaves_the_gpu_in_use() {
         &|_| (),
     );
     let models = [save(&model, &registered.unwrap(), dir.path())];
-    let spec = JobSpec {
-        model: models[0].id,
-        mode: models[0].registered.default_mode() as u8,
-        ids: vec![1, 2, 3, 4],
-        sequences: vec![Sequence::greedy(3, 1)],
-        permit: None,
-    };
+    let mode = models[0].registered.default_mode() as u8;
+    let spec = JobSpec::new(
+        models[0].id,
+        mode,
+        vec![1, 2, 3, 4],
+        vec![Sequence::greedy(3, 1)],
+    );
     let commit = |engine: &TestEngine| run(engine, &spec, WorkKind::Commit, 0, &[], &[]);
     let expected = commit(&engine_for(None, false, &models)).unwrap();
     let [lenient, strict] =

@@ -46,6 +46,9 @@ pub struct Run {
 }
 
 impl Run {
+    /// The beginning of the name of a compression's run.
+    pub const COMPRESSION_PREFIX: &str = "job:";
+
     /// Returns the cost of all its results.
     #[must_use]
     pub fn spent(&self) -> Spent {
@@ -97,8 +100,18 @@ pub(super) fn apply(runs: &mut BTreeMap<JobId, Run>, job: JobId, change: RunChan
             run.source = source;
             run.files = files;
         }
-        RunChange::Done(record) => {
-            let key = (record.result.task, record.result.node);
+        RunChange::Done(mut record) => {
+            // A compression's task needs one result, so a second, for a slow node or a lost output, is free.
+            let (task, node) = (record.result.task, record.result.node);
+            let mut earlier = run
+                .results
+                .range((task, Id([0; 32]))..=(task, Id([u8::MAX; 32])));
+            if run.name.starts_with(Run::COMPRESSION_PREFIX)
+                && earlier.any(|(key, it)| key.1 != node && it.spent != Spent::default())
+            {
+                record.spent = Spent::default();
+            }
+            let key = (task, node);
             if run.results.len() >= MAX_RESULTS && !run.results.contains_key(&key) {
                 run.results.pop_first();
             }

@@ -207,6 +207,43 @@ fn a_run_retains_its_blobs_and_its_cost_until_they_are_dropped() {
     );
 }
 
+#[test]
+fn only_a_registration_pays_for_a_second_result() {
+    for (name, cpu_us) in [("model", 54), ("job:1", 27)] {
+        let mut entries = Vec::new();
+        for (_, entry) in samples() {
+            let Entry::Run {
+                job,
+                mut change,
+                unix_s,
+            } = entry
+            else {
+                continue;
+            };
+            match &mut change {
+                RunChange::Opened { name: stored, .. } => *stored = name.to_owned(),
+                RunChange::Done(record) => {
+                    let mut other = record.clone();
+                    other.result.node = Id([1; 32]);
+                    let change = RunChange::Done(other);
+                    entries.push(Entry::Run {
+                        job,
+                        change,
+                        unix_s,
+                    });
+                }
+                _ => continue,
+            }
+            entries.push(Entry::Run {
+                job,
+                change,
+                unix_s,
+            });
+        }
+        assert_eq!(ledger_from(&entries).runs()[&JOB_A].spent().cpu_us, cpu_us);
+    }
+}
+
 fn golden_lines() -> String {
     samples()
         .iter()

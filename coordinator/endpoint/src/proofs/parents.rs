@@ -1,6 +1,6 @@
 //! Remembers the checkpoints of recent continued proofs, and chooses the one that an answer continues.
 //! A parent's proof reveals all its tokens, so it has the answer's scope, or is a public prompt. In an
-//! anonymous scope, the answer must also have all those tokens itself.
+//! anonymous scope, or if it did not ask for a continued proof, the answer must also have all those tokens itself.
 
 use super::batch::QueuedAnswer;
 use super::lineage::{Lineage, Parent};
@@ -54,7 +54,9 @@ impl Candidate {
 
     /// Whether the answer's client may see this proof, although it is no public prompt.
     fn is_visible_to(&self, answer: &QueuedAnswer) -> bool {
-        self.scope == answer.owner && (!self.scope.is_anonymous() || self.begins_answer(answer))
+        // Without the request's consent, a chain shows no text beyond the answer's own, such as another chat.
+        let may_see_more = answer.keeps_checkpoints && !self.scope.is_anonymous();
+        self.scope == answer.owner && (may_see_more || self.begins_answer(answer))
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use obelysk_coordinator_blobs::BlobError;
+use obelysk_coordinator_core::ledger::Run;
 use obelysk_coordinator_core::{JobId, RunChange, TaskCheck, TaskRequest, TaskSettings};
 use obelysk_coordinator_identity::AdmissionError;
 use obelysk_net::identity::Id;
@@ -17,7 +18,7 @@ use obelysk_wire::BlobRef;
 use tokio::sync::SemaphorePermit;
 
 use super::error::RequestError;
-use super::runs::{self, JOB_RUN_PREFIX};
+use super::runs;
 use super::{jobs, store};
 use crate::accounts::{JobEnd, MODEL_NOT_ALLOWED, Owner, TaskJob};
 use crate::shared::Shared;
@@ -88,7 +89,11 @@ pub(super) async fn open(
         }
     }
 
-    let mut job = TaskJob::new(id, owner, format!("{JOB_RUN_PREFIX}{}", Id(id.0)));
+    let mut job = TaskJob::new(
+        id,
+        owner,
+        format!("{}{}", Run::COMPRESSION_PREFIX, Id(id.0)),
+    );
     job.is_detached = request.is_detached;
     // The operator has promised to submit the proof, whatever its owner has used since.
     if request.on_behalf_of.is_none() {

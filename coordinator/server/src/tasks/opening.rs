@@ -38,6 +38,8 @@ pub(crate) struct News {
     pub(crate) unverified: VecDeque<(usize, TaskResult)>,
     /// The data with which nodes read the checkpoint. It may be secret, so the scheduler never sees it.
     pub(crate) access: Vec<u8>,
+    /// The steps that the scheduler has last been given.
+    steps: Option<Vec<Step>>,
     /// The stored blobs that the steps read.
     pub(super) inputs: BTreeSet<Blob>,
     /// Whether a later command has taken the job over.
@@ -95,9 +97,20 @@ impl Opening {
 
     /// Replaces the job's graph.
     pub(super) async fn set_steps(&self, steps: Vec<Step>) -> Result<(), RequestError> {
-        self.news().outcome = None;
-        self.news().inputs = blob_inputs(&steps);
-        self.send(TaskRequest::SetSteps(steps)).await
+        {
+            let mut news = self.news();
+            // A client that reconnects sends its graph again. Replacing it would repeat the running tasks.
+            if news.steps.as_ref() == Some(&steps)
+                && !matches!(news.outcome, Some(Outcome::Failed(_)))
+            {
+                return Ok(());
+            }
+            news.outcome = None;
+            news.inputs = blob_inputs(&steps);
+        }
+        self.send(TaskRequest::SetSteps(steps.clone())).await?;
+        self.news().steps = Some(steps);
+        Ok(())
     }
 
     /// Removes the job from the scheduler, without waiting for that.

@@ -11,8 +11,6 @@ use super::stored;
 use crate::accounts::TaskJob;
 use crate::shared::Shared;
 
-/// The prefix of a compression's run, which no model's name can have.
-pub(super) const JOB_RUN_PREFIX: &str = "job:";
 /// A run that has not been resumed for two weeks is dropped, and its outputs are garbage-collected.
 const MAX_IDLE_S: u64 = 14 * 24 * 3600;
 /// The same for one without results, so that attempts that were refused do not count towards the limit for long.
@@ -58,7 +56,7 @@ fn read(shared: &Shared, job: JobId) -> Run {
 }
 
 fn is_registration(name: &str) -> bool {
-    !name.starts_with(JOB_RUN_PREFIX)
+    !name.starts_with(Run::COMPRESSION_PREFIX)
 }
 
 /// Returns a run, which is empty if it does not exist.
