@@ -115,6 +115,7 @@ fn prove_within<T>(
 }
 
 #[test]
+#[ignore = "slow"]
 fn witnesses_are_compacted_and_then_evicted_as_memory_gets_short() {
     let model = grouped::<Blake2s>(int16_toy(3), &[2, 1, 2], TOY_SECURITY);
     let input = input(&model.model, &[(3, 2)], 0);

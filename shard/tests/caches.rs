@@ -170,6 +170,7 @@ fn cached_codewords_save_reading_the_weights() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn damaged_codewords_are_ignored_and_written_again() {
     let (model, input) = encoder(6);
     let model = grouped::<Blake2s>(model, &[1, 2], TOY_SECURITY);

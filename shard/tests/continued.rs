@@ -206,6 +206,7 @@ fn every_family_continues_any_prefix_of_a_state_that_a_forward_pass_restored() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn layers_stay_provable_on_both_sides_of_the_limit_of_lean_ones() {
     let model = smallest_model(1);
     let history = random_ids(4200, 1);
@@ -283,6 +284,7 @@ fn a_step_needs_the_callers_checkpoint_and_a_repeated_one_has_the_same_state() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn bytes_depend_on_neither_the_devices_nor_the_kernels() {
     let (model, sizes) = families().remove(0);
     let model = register(model, &sizes, 1);

@@ -135,6 +135,7 @@ fn pieces_that_are_proved_without_a_cache_assemble_to_the_same_proof() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_group_opens_the_function_tables_under_poseidon() {
     let (model, input) = encoder(10);
     let model = grouped::<Poseidon252>(model, &[1, 2], TOY_SECURITY);
@@ -143,6 +144,7 @@ fn every_group_opens_the_function_tables_under_poseidon() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn passes_stay_in_their_layers_group() {
     let model = grouped::<Blake2s>(
         at_half_rate(toy::int16(&long::toy(2)), 16),

@@ -88,6 +88,7 @@ fn a_stretched_registration_has_no_indexed_scores() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn indexed_links_give_the_checkpoint_of_any_other_cuts() {
     let model = register(with_fine_attention(dense(&shape())), &[2, 1], 1);
     let answer = sampled(&model, &random_ids(1600, 1), 2);

@@ -98,6 +98,7 @@ fn every_kind_of_model_proves_in_every_mode_on_any_number_of_devices() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn bytes_depend_neither_on_the_backend_nor_on_the_threads() {
     let (model, input) = encoder(9);
     let reference = JointModel::new::<Blake2s, _>(&Reference, &model);

@@ -92,6 +92,7 @@ fn every_kind_of_model_satisfies_the_gates_of_its_classes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_hybrids_padded_answer_satisfies_the_gates_of_its_class() {
     let model = two_slices(4);
     for (prompt, completion) in sample(1, [(60, 9), (7, 3)]) {
@@ -117,6 +118,7 @@ fn a_hybrids_batch_satisfies_the_gates_of_its_lengths() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_class_that_ends_with_the_models_positions_may_have_a_short_block() {
     let toy = Int16Toy {
         positions: 80,

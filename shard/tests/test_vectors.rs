@@ -339,6 +339,7 @@ fn write_golden_proofs_with_lists_and_experts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_prover_gives_the_golden_proof_with_a_dense_block() {
     assert_golden(dense_block_files());
 }

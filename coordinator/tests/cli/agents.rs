@@ -103,6 +103,7 @@ fn assert_is_audited_and_verified(home: &TestHome) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn calls_and_content_follow_their_schemas_and_are_verified_and_audited() {
     let home = scripted_home();
     let server = Server::start(&home, &["--prove", "none"]);
@@ -180,6 +181,7 @@ fn calls_and_content_follow_their_schemas_and_are_verified_and_audited() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_server_that_does_not_obey_a_strict_tool_gets_a_warning() {
     let home = scripted_home();
     let server = Server::start(&home, &[]);

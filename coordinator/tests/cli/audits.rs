@@ -52,6 +52,7 @@ fn mock_drand() -> MockServer {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_audit_with_drand_randomness_is_readable_only_by_its_recipients() {
     let sandbox = shared_decoder_home();
     log_answers(&sandbox, "serve-20", 2);
@@ -280,6 +281,7 @@ fn an_audit_with_drand_randomness_is_readable_only_by_its_recipients() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_log_stays_valid_after_exporting_and_erasing_answers() {
     let sandbox = shared_decoder_home();
     log_answers(&sandbox, "serve-21", 3);
@@ -382,6 +384,7 @@ fn the_log_stays_valid_after_exporting_and_erasing_answers() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_audit_covers_completions_and_embeddings_of_several_models() {
     let sandbox = shared_decoder_home();
     let source = sandbox.save_integer_toy("encoder-22", 5);

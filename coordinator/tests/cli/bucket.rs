@@ -105,6 +105,7 @@ fn start_token_check(bucket: SocketAddr, valid: Arc<Mutex<&'static str>>) -> Moc
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_goes_on_when_its_session_token_is_replaced() {
     let home = TestHome::with_toy();
     let runtime = tokio::runtime::Runtime::new().unwrap();

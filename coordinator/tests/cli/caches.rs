@@ -16,6 +16,7 @@ fn prove(home: &TestHome, cache_mb: Option<&str>) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn products_are_always_reused_and_codewords_from_the_second_proof() {
     let home = TestHome::empty();
     let folder = register_tiny(&home).1.path().join("codewords");

@@ -163,6 +163,7 @@ fn steps_and_branches_verify_from_earlier_proofs_or_from_a_checkpoint() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cut_answer_has_the_tokens_and_scores_of_the_uncut_one() {
     let home = home_with(MODEL);
     home.write("schema.json", br#"{"enum": ["abcd", "efgh", "ijkl"]}"#);

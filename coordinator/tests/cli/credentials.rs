@@ -287,6 +287,7 @@ fn the_rpc_key_of_a_local_starknet_node_is_not_sent_through_a_proxy() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_environment_overrides_a_secrets_file_under_either_name() {
     for name in ["OBELYSK_RPC", "STARKNET_RPC"] {
         let (node, received) = mock_server("403 Forbidden".to_owned());

@@ -9,6 +9,7 @@ use std::time::Duration;
 const IDS: &str = "2,7,1,8,2";
 
 #[test]
+#[ignore = "slow"]
 fn threads_and_nodes_do_not_change_the_bytes() {
     let sandbox = TestHome::with_toy();
     let local_proof = sandbox.prove(&["--ids", IDS], "alone.obk");

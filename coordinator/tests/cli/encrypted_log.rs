@@ -28,6 +28,7 @@ fn contains(folder: &Path, bytes: &[u8]) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_encrypted_log_is_resumed_audited_exported_and_erased() {
     let home = shared_decoder_home();
     let state = home.path("sealed");

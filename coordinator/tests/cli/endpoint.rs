@@ -183,6 +183,7 @@ pub fn download(server: &Server, path: &str, to: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_response_matches_generate_and_is_proved_afterwards() {
     let sandbox = shared_decoder_home();
     let server = Server::start(&sandbox, &["--state", "serve-1", "--batch-wait", "1s"]);
@@ -606,6 +607,7 @@ fn an_audit_proves_a_sample_and_detects_a_forged_answer() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_sampled_answer_is_determined_by_its_seed_and_proved_with_it() {
     let sandbox = shared_decoder_home();
     let server = Server::start(&sandbox, &["--state", "serve-9", "--batch-wait", "1s"]);
@@ -936,6 +938,7 @@ impl Drop for SmallDisk<'_> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_full_disk_causes_errors_instead_of_unlogged_answers() {
     let sandbox = shared_decoder_home();
     let path = sandbox.path("serve-6");

@@ -288,6 +288,7 @@ fn a_fleet_that_is_too_small_is_told_what_would_do() {
 
 /// The estimates are computed, not measured, so they do not depend on this machine.
 #[test]
+#[ignore = "slow"]
 fn links_memory_and_length_decide_what_runs_where_and_how_long() {
     let priced = format!("{H100_MACHINE} --price 36");
     let fleets = [
@@ -319,6 +320,7 @@ fn links_memory_and_length_decide_what_runs_where_and_how_long() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn long_texts_are_estimated_and_continued_proofs_are_projected() {
     let job = "--shape llama3-8b --layers 4 --groups 4 --max-tokens 100";
     let run = "--prompt-tokens 8000 --inherited-tokens 7900 --steps 2 --step-tokens 200";

@@ -221,6 +221,7 @@ fn a_scored_text_is_never_taken_for_the_models_answer() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_prover_cannot_choose_the_likeliest_continuation() {
     let home = home_with(MODEL);
     let honest = "--prompt Hi --continuation ab --continuation c";

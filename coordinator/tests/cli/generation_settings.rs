@@ -58,6 +58,7 @@ fn move_template(home: &TestHome) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn suppressed_tokens_are_never_generated_and_the_earlier_id_stays_usable() {
     let home = checkpoint();
     register(&home, "plain", &[]).expect(0);

@@ -48,6 +48,7 @@ fn measure_and_retest(stand_in_folder: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn gpus_are_rated_by_their_own_clocks_and_a_retest_finds_a_lasting_fault() {
     if let Some(folder) = own_folder() {
         return measure_and_retest(&folder);

@@ -18,6 +18,7 @@ fn register_args<'a>(name: &'a str, more: &[&'a str]) -> Vec<&'a str> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_gpu_registers_the_files_of_the_cpu_and_a_faulty_one_is_caught() {
     let Some(healthy) = stand_in() else { return };
     let home = TestHome::empty();

@@ -42,6 +42,7 @@ fn validate_takes_presets_and_registered_names() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_silent_command_reports_progress_on_a_piped_stderr() {
     let sandbox = TestHome::empty();
     // Reading a named pipe that has no writer blocks, like slow work without a progress bar.

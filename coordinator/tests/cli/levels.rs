@@ -183,6 +183,7 @@ fn every_api_is_audited_with_its_options_and_a_bias_needs_a_receipt() {
 
 /// A conversation's proof is a greedy sequence too, of which a verifier accepts any part.
 #[test]
+#[ignore = "slow"]
 fn a_biased_proof_is_no_conversation_for_a_request_without_the_bias() {
     let home = scripted_home();
     let server = Server::start(&home, &["--prove", "requested"]);

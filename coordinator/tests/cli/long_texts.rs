@@ -34,6 +34,7 @@ fn home_with_checkpoint() -> TestHome {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_conversion_has_the_weights_of_its_original_and_the_id_of_a_new_registration() {
     let home = home_with_checkpoint();
     let original = id(

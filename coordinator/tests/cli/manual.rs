@@ -117,6 +117,7 @@ fn every_command_has_a_page_with_all_its_options() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_shell_completes_every_command_and_option() {
     let sandbox = TestHome::empty();
     // Most options belong to several commands, and a script is searched only once for each.

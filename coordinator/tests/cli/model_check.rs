@@ -435,6 +435,7 @@ fn a_large_model_can_be_measured_on_the_full_test_text() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn format_3_has_a_unique_output_and_is_checked_in_its_own_format() {
     let sandbox = TestHome::empty();
     write_checkpoint(

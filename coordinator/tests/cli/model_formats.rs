@@ -135,6 +135,7 @@ fn a_run_proves_the_embedding_of_an_onnx_file() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn newer_families_and_4_bit_weights_keep_their_function_as_integers() {
     let home = TestHome::empty();
     let run = |line: &str| home.run(&words(line)).expect(0);

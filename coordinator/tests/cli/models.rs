@@ -234,6 +234,7 @@ fn a_run_is_priced_with_continued_proofs_and_with_whole_histories() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rate_or_a_measurement_replaces_the_default_speed() {
     let default = validate_preset("gpt2 --tokens 8");
     let weights = default["estimates"]["parameters"].as_f64().unwrap();

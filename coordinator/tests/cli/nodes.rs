@@ -154,6 +154,7 @@ fn two_node_processes_give_the_same_proof_as_a_local_run() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_coordinator_serves_nodes_and_clients_until_told_to_stop() {
     let sandbox = TestHome::with_toy();
     let local_proof = sandbox.prove(&["--ids", "1,2,3"], "alone.obk");

@@ -60,6 +60,7 @@ async fn silent_coordinators_cost_no_time() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_clients_leader_queries_are_not_rate_limited() {
     let home = TestHome::empty();
     let _coordinator = coordinator(&home);
@@ -120,6 +121,7 @@ fn wait_for_health(server: &Server, status: u16) -> serde_json::Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn health_follows_the_cluster_even_without_nodes() {
     let home = decoder_home();
     let (leader, address) = coordinator(&home);

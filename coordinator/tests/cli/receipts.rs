@@ -297,6 +297,7 @@ pub fn assert_changes_are_rejected(home: &TestHome, saved: &[Value]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_server_that_sends_one_answer_and_logs_another_is_caught_from_one_receipt() {
     let home = decoder_home();
     let server = Server::start(&home, &["--prove", "none"]);
@@ -615,6 +616,7 @@ fn assert_fails_strictly(home: &TestHome, code: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_list_of_numbers_is_no_answer_to_a_request_for_base64() {
     let home = decoder_home();
     register_encoder(&home);

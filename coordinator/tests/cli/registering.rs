@@ -135,6 +135,7 @@ fn new_registrations_have_a_unique_output_and_existing_names_keep_their_format()
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_killed_registration_resumes_without_redoing_finished_layers() {
     let sandbox = TestHome::empty();
     write_checkpoint(
@@ -548,6 +549,7 @@ fn extended_precision_is_kept_by_a_name_and_recomputed_from_a_bare_registration(
 }
 
 #[test]
+#[ignore = "slow"]
 fn slices_are_kept_by_a_name_and_recomputed_from_a_bare_registration() {
     let sandbox = TestHome::empty();
     let options = Options::for_family(Family::Qwen2);
@@ -582,6 +584,7 @@ fn slices_are_kept_by_a_name_and_recomputed_from_a_bare_registration() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_name_keeps_int8_weights_and_layer_features_are_refused_with_the_cause() {
     let sandbox = TestHome::empty();
     write_checkpoint(

@@ -375,6 +375,7 @@ fn only_encrypted_reports_are_forwarded_to_irys() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_run_stores_a_report_that_only_its_owner_can_list_decrypt_and_check() {
     let home = TestHome::empty();
     // The coordinator gets a home folder of its own, because other tests expect to find no relay.

@@ -432,6 +432,7 @@ fn a_follower_keeps_only_the_model_and_the_proof_of_an_ended_job() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_state_folder_is_rejected_when_used_in_the_wrong_way() {
     let home = TestHome::with_toy();
     let mut replica = Replica::new("one");

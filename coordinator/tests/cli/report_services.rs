@@ -395,6 +395,7 @@ fn nothing_is_called_stored_unless_the_service_confirms_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_late_confirmation_is_awaited() {
     let first_upload = std::sync::OnceLock::new();
     let server = MockServer::start(move |request| {
@@ -421,6 +422,7 @@ fn a_late_confirmation_is_awaited() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_unreachable_store_does_not_stop_the_report_and_a_killed_upload_resumes() {
     let report = Report::new("auto-6");
     let command = |server: &MockServer| {

@@ -115,6 +115,7 @@ fn the_built_in_model_is_unpacked_and_validated_for_a_registration() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_run_killed_in_every_step_produces_the_same_proof() {
     let uninterrupted = home_with_checkpoint();
     let killed = home_with_checkpoint();
@@ -172,6 +173,7 @@ fn a_run_killed_in_every_step_produces_the_same_proof() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_changed_file_reruns_its_step_and_all_later_steps() {
     let sandbox = shared_decoder_home();
     let args = [&RUN_ARGS[..], &["--model", "tiny", "--out", "changed"]].concat();

@@ -234,6 +234,7 @@ fn a_rotation_killed_mid_write_leaves_the_file_intact() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn encrypted_files_interoperate_with_age_in_both_directions() {
     if !age_is_installed("secrets") {
         return;

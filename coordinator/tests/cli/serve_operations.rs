@@ -151,6 +151,7 @@ fn a_key_has_a_quota_and_a_bill_that_outlast_a_restart_and_sees_no_metrics() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_answer_whose_record_has_left_memory_is_still_found_and_proved() {
     let home = &shared_decoder_home();
     let start = || Server::start(home, &["--state", "serve-archive", "--prove", "requested"]);

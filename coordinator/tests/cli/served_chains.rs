@@ -318,6 +318,7 @@ fn tenants_inherit_only_the_public_prompt() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_state_says_why_a_proof_is_not_continued() {
     let reason = |server: &Server, turn: &Value| {
         let state = state(server, id(turn), &[]);

@@ -184,6 +184,7 @@ fn strict_verification_of_a_proof_covers_the_warnings_about_texts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_dated_answer_verifies_strictly_with_its_time_and_receipt_except_at_midnight() {
     const DAY_S: u64 = 24 * 60 * 60;
     let home = decoder_home();

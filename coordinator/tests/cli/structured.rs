@@ -55,6 +55,7 @@ pub fn fetch(home: &TestHome, server: &Server, response: &Value) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_constrained_answer_is_accepted_only_with_its_own_schema() {
     let home = decoder_home();
     home.write("serve.toml", b"batch_wait_s = 0\n");

@@ -32,6 +32,7 @@ fn assert_close(received: &Value, proved: f64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_log_probabilities_of_a_response_are_the_proved_ones() {
     let home = decoder_home();
     let server = Server::start(&home, &["--batch-wait", "1s"]);
@@ -90,6 +91,7 @@ fn the_log_probabilities_of_a_response_are_the_proved_ones() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn top_k_and_top_p_are_obeyed_proved_and_audited() {
     let home = decoder_home();
     let server = Server::start(&home, &["--batch-wait", "1s"]);

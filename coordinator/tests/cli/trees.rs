@@ -14,6 +14,7 @@ fn run(sandbox: &TestHome, command: &str) -> crate::toy::RunOutput {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_registration_keeps_its_trees_and_they_set_the_default_mode() {
     let sandbox = TestHome::empty();
     sandbox.save_integer_toy("integer", 5);

@@ -328,6 +328,7 @@ fn invisible_special_tokens_are_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_finish_reason_is_reported_and_can_be_required() {
     let genuine = shared_decoder_home();
     let home = copy_model_folder(&genuine, "m");

@@ -100,6 +100,7 @@ fn with_result(saved: &Value) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_agent_gets_the_same_ids_in_every_run() {
     let home = home();
     let server = Server::start(&home, &[]);

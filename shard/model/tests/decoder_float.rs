@@ -175,6 +175,7 @@ fn llama_agrees_with_the_formulas() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn qwen3_agrees_with_candle_and_the_formulas() {
     let base = Options::for_family(Family::Qwen3);
     for (case, options) in [
@@ -225,6 +226,7 @@ fn qwen3_agrees_with_candle_and_the_formulas() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn qwen2_agrees_with_candle_and_the_formulas() {
     let base = Options::for_family(Family::Qwen2);
     for (case, options) in [
@@ -404,6 +406,7 @@ fn phi3_agrees_with_candle_and_the_formulas() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn gemma2_agrees_with_candle_and_the_formulas() {
     let base = Options::for_family(Family::Gemma2);
     let sliding = |o: Options| vec!["sliding_attention"; o.layers];

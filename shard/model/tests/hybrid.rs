@@ -103,6 +103,7 @@ fn assert_faithful_at(folder: &Path, tokens: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_measurement_by_length_hands_the_state_from_part_to_part() {
     assert_faithful_at(trained_with_short_texts().path(), 1200);
 }

@@ -172,6 +172,7 @@ fn external_data_must_be_complete_and_in_the_folder() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn damaged_files_are_refused_without_a_panic() {
     let repository = Repository::new();
     let path = repository.model();

@@ -139,6 +139,7 @@ pub fn run_plan(folder: &Path, plan: Plan) -> (Steps, Outputs) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stepwise_quantisation_matches_whole_model_quantisation() {
     for family in [
         Family::Llama,

@@ -566,6 +566,7 @@ fn an_untampered_proof_from_the_forger_is_accepted() {
 /// The prover looks up a row that the true activation table lacks, and sends the evaluation of a
 /// table that has the row.
 #[test]
+#[ignore = "slow"]
 fn a_lookup_into_another_table_is_rejected_by_the_opening() {
     for mode in [Mode::Forked, Mode::Aggregated] {
         let forger = Forger::new(

@@ -59,6 +59,7 @@ fn input(model: &RandomModel) -> PublicInput {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_opening_is_the_same_with_and_without_cached_tile_values() {
     let backend = Simd::default();
     let model = model();

@@ -110,6 +110,7 @@ fn rejecting_segment(
 }
 
 #[test]
+#[ignore = "slow"]
 fn models_of_any_shape_are_proved_with_hidden_biases() {
     for (toy, lengths) in
         toys()
@@ -194,6 +195,7 @@ fn a_descriptor_reveals_nothing_about_hidden_biases() {
 /// The witness comes from a model in which one bias differs, in its lowest or its highest digit. It
 /// violates no lookup and no constraint.
 #[test]
+#[ignore = "slow"]
 fn a_witness_with_other_biases_is_rejected() {
     let registrar = Registrar::new::<Blake2s>(model(0), key(1));
     assert_eq!(

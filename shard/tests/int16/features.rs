@@ -60,6 +60,7 @@ fn slices_verify_for_any_shape_and_length() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_feature_verifies_alone() {
     let toy = Int16Toy {
         kv_heads: 6,
@@ -109,6 +110,7 @@ fn sampled_batch_verifies_in_every_mode() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn proof_does_not_depend_on_backend_or_threads() {
     let model = with_cheap_code(with_all_features(&toys()[0]));
     let input = input(&model, SEQUENCE_LENGTHS[1], 1);

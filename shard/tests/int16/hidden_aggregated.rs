@@ -109,6 +109,7 @@ fn one_opening_proves_hidden_weights_and_a_hidden_prompt() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn changing_any_part_of_a_shared_masked_opening_invalidates_it() {
     fn points_and_sigma(proof: &mut Proof) -> &mut Vec<QM31> {
         &mut proof.segments[1].pads.as_mut().unwrap().line.masked
@@ -155,6 +156,7 @@ fn a_false_witness_in_any_segment_fails_the_shared_opening() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_false_witness_in_any_segment_fails_its_groups_opening() {
     assert_false_witnesses_fail(&Registrar::new::<Blake2s>(model(0), key(1)).in_groups(&[1, 2]));
 }

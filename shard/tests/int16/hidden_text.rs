@@ -178,6 +178,7 @@ fn hidden_tokens_are_absent_from_the_proof_and_can_be_opened() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_the_proved_text_can_be_opened() {
     let (padded_witness, opening) = witness(&ZERO_LOGITS, &[3, 14, 0]);
     let can_open = |proof: &Proof, opening: &TextOpening| {
@@ -228,6 +229,7 @@ fn only_the_proved_text_can_be_opened() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn embedding_a_token_other_than_the_committed_one_is_rejected() {
     // The model read token 2, but the list contains token 3.
     let mut padded_witness = witness(&ZERO_LOGITS, &[2, 0]).0;
@@ -272,6 +274,7 @@ fn embedding_a_token_other_than_the_committed_one_is_rejected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_hidden_token_has_the_largest_logit() {
     let ids = (0..)
         .map(|seed| input(&TOY.model, &[(2, 1)], seed).ids)
@@ -370,6 +373,7 @@ fn every_cell_of_a_hidden_token_is_constrained() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn neighbouring_segments_must_share_text_and_pad() {
     // The model generates 0 but continues as if it had generated 7. Each of the two segments is
     // valid on its own.

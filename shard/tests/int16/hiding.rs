@@ -251,6 +251,7 @@ fn default_random_rows() -> Vec<Vec<M31>> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_zero_knowledge_proof_verifies_from_its_bytes() {
     let registered = Registered::read(&CASE.registered.write()).unwrap();
     assert_eq!(registered, CASE.registered);

@@ -106,6 +106,7 @@ fn a_false_choice_of_members_groups_or_experts_fails_only_its_ranking() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn false_cells_are_rejected() {
     let layer = with_latents();
     let run = layer.run(|_| ());

@@ -198,7 +198,7 @@ fn count_operations<P>(
         tokens: input.tokens(),
         gpu_bytes,
         segments,
-        gpus: gpus,
+        gpus,
         driver_calls: calls.iter().map(DriverCalls::total).collect(),
     };
     print_row(out, &row);

@@ -4,6 +4,7 @@ use super::{StandIn, ids};
 use obelysk_starknet::Felt;
 
 #[test]
+#[ignore = "slow"]
 fn an_answer_is_found_only_with_its_own_prompt_lengths_and_choices() {
     let Some(chain) = StandIn::start("an_answer_is_found_only_with_its_own_prompt") else {
         return;

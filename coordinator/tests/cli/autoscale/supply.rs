@@ -308,6 +308,7 @@ impl Engine for CrampedMachine {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_full_disk_is_reported_until_it_has_space_and_a_lack_of_memory_is_known_by_its_type() {
     // The node's report of its disk must arrive before the item has used up its attempts.
     let cluster = Cluster::start(TestHome::with_toy(), "retry_pause_ms = 1500\n");

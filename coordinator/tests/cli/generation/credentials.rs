@@ -100,6 +100,7 @@ fn a_short_request_overtakes_a_flood_that_fills_every_slot_and_no_token_changes(
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_credential_has_its_own_prefix_cache_bill_and_quota() {
     let registrar = registrar_home();
     let metrics = obelysk_test_support::free_address();

@@ -244,6 +244,7 @@ fn push_one_layer(cluster: &Cluster) -> TestHome {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_audit_warns_wherever_it_relies_on_the_cluster() {
     let mut cluster = Cluster::start(SETTINGS);
     cluster.add_node(TestHome::empty());

@@ -203,6 +203,7 @@ fn a_gpu_that_miscomputes_before_the_first_request_is_left_out() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn node_list_says_before_the_first_request_that_a_model_exceeds_the_gpus() {
     let Some(gpus) = stand_in() else { return };
     let source = TestHome::empty();

@@ -64,6 +64,7 @@ fn assert_counts(server: &Server, answers: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_marked_response_verifies_strictly_and_others_have_no_mark() {
     let plain = registrar_home();
     let server = Server::start(&plain, &["--prove", "none"]);

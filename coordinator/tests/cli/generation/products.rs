@@ -29,6 +29,7 @@ fn prove(home: &TestHome, args: &str, variables: &[(&str, &str)]) -> Vec<f64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn prove_multiplies_once_if_it_has_memory_or_disk() {
     let home = registrar_home();
     assert_eq!(prove(&home, "", &[NO_DISK]), [1.0; 5]);

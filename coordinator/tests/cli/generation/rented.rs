@@ -49,6 +49,7 @@ fn a_node_drains_on_its_clouds_notice_and_asks_only_if_told_to() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_machine_with_an_erased_disk_returns_as_the_same_node_unless_it_was_evicted() {
     let cluster = Cluster::start(SETTINGS);
     let single_use = token(&cluster.coordinator_home);

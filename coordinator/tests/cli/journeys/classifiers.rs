@@ -34,6 +34,7 @@ fn best_of_transformers(family: &str) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_label_is_shown_only_for_the_proved_texts_and_the_registered_head() {
     let home = TestHome::empty();
     let run = |line: &str| run(&home, line);

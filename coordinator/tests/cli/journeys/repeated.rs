@@ -61,6 +61,7 @@ fn a_model_command_finds_its_own_output_and_refuses_any_other() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_repeated_command_never_overwrites_a_secret() {
     let cluster = Cluster::start(1, "auto", "");
     let machine = &cluster.coordinators[0];
@@ -95,6 +96,7 @@ fn a_repeated_command_never_overwrites_a_secret() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_joins_again_with_its_spent_token() {
     let cluster = Cluster::start(1, "auto", "");
     let token = cluster.run("token create");

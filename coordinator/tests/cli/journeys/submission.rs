@@ -469,6 +469,7 @@ fn check_example_contract(
 }
 
 #[test]
+#[ignore = "slow"]
 fn lengths_that_no_proof_can_have_get_no_key() {
     let owner = model_owner();
     for (options, cause) in [

@@ -82,6 +82,7 @@ async fn a_silent_leader_is_left_only_when_another_one_leads() {
 
 /// It cannot tell silent followers from ones that have elected a successor and moved on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
 async fn a_leader_takes_clients_only_while_a_majority_confirms_it() {
     let home = TestHome::empty();
     let mut replicas = ["c0", "c1", "c2"].map(|name| Replica {

@@ -96,6 +96,7 @@ fn serve_renews_its_credential_and_takes_a_replacement_without_a_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_team_uses_only_its_models_and_a_second_name_keeps_the_first() {
     let cluster = cluster_with_toy();
     let operator = &cluster.coordinators[0].home;

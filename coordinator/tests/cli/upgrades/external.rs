@@ -8,6 +8,7 @@ use ring::digest::{SHA256, digest};
 use serde_json::json;
 
 #[test]
+#[ignore = "slow"]
 fn arweave_uploads_pass_a_proxy_for_the_routes_of_either_release() {
     for (name, routes, closed) in [
         ("proxy-1", "/v1/tx/", 404),

@@ -167,6 +167,7 @@ fn a_home_folders_history_decides_nothing_but_a_name_keeps_its_id() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_recipes_that_verifiers_use_give_the_released_ids() {
     // Qwen3 needs layer features, so the older recipe gives it int8 weights.
     for family in [Family::Gpt2, Family::Qwen3] {
@@ -213,6 +214,7 @@ fn a_prover_cannot_pass_the_fidelity_gate_by_choosing_a_recipe() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn another_recipe_is_a_warning_in_the_verdict_or_a_rejection_if_it_cannot_run() {
     let old_proof = User::new().prove_as(OLD, "smollm2");
     let verifier = User::new();

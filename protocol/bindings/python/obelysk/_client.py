@@ -22,7 +22,7 @@ _MIN_POLL_INTERVAL_S = 1
 _MAX_BYTES = 1 << 30
 """Maximum response size, far above the size of any proof."""
 _RESPONSE_PROOF = "scope=conversation&grammar=2"
-"""The query for a proof that needs no other. It may be the stored proof of a conversation, which only `verify_response` checks."""
+"""The query for a proof that needs no other. It may be a stored proof of a conversation, which only `verify_response` checks."""
 _TRANSIENT = {408, 429, 500, 502, 503, 504}
 
 

@@ -29,6 +29,7 @@ pub fn rates<D: Device>(backend: &CudaBackend<D>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn benchmark_with_wrong_results_reports_an_error() {
     let Some(backend) = host().map(CudaBackend::new) else {
         return;

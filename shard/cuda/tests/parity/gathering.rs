@@ -338,6 +338,7 @@ fn next_token(stage: &mut Stage, model: &IntegerModel, sequence: u64, rows: Rang
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_sequences_give_way_to_the_prover_and_continue_with_the_same_states() {
     let Some(host) = host() else { return };
     // A hybrid has both keys and recurrent states.

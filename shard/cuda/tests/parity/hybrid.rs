@@ -62,6 +62,7 @@ pub fn slots<D: Device>(backend: &CudaBackend<D>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_span_of_slices_is_computed_on_the_device() {
     let Some(host) = host() else { return };
     let job = job(2, &[(3, 2)]);

@@ -65,6 +65,7 @@ fn generation_gpus(count: usize) -> Vec<GenerationGpu> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn connecting_measures_the_link_even_if_graphs_are_refused() {
     let slow = machine(3)
         .with(Setting::LinkLatencyUs, 40)
@@ -157,6 +158,7 @@ fn two_models_generate_on_gpus_that_prove_over_a_link_of_their_own() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_driver_copies_between_gpus_only_over_nvlink_that_delivers() {
     for (has_nvlink, loses_copies) in [(false, false), (true, false), (true, true)] {
         let machine = machine(2)

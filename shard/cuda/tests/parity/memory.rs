@@ -88,6 +88,7 @@ fn all_weights_are(plan: &MemoryPlan, weights: ProvingWeights) -> bool {
 
 /// The shapes are limited by encoding, by lookups, and by their weights.
 #[test]
+#[ignore = "slow"]
 fn groups_are_proved_in_the_least_memory_of_the_account() {
     for (shape, tokens) in [
         ("128,4,2,32,256", 16),

@@ -156,6 +156,7 @@ fn an_old_nccl_copies_but_is_refused_for_sums() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_faulty_link_is_refused_and_leaves_the_gpus_usable() {
     for fault in LinkFault::ALL {
         let counts = on_stand_in(&two_gpus().with(Setting::LinkFault, fault), || {

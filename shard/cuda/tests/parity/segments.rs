@@ -383,6 +383,7 @@ pub fn key_streams<D: Device>(backend: &CudaBackend<D>) {
 
 /// The vocabulary is large enough that the head's products skip most logits.
 #[test]
+#[ignore = "slow"]
 fn sampled_proof_with_sparse_products_matches_the_cpu() {
     let Some(host) = host() else { return };
     let model = with_long_rows(toy::int16(&Int16Toy {

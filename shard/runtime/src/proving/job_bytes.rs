@@ -637,7 +637,8 @@ mod tests {
         };
         assert_eq!(read_challenge(&blobs[1]), Some(challenge));
         assert_eq!(spec.decode_commit(&blobs[2], 2).as_ref(), Ok(&commit));
-        let decoders: [&dyn Fn(&[u8]) -> bool; 3] = [
+        type Decodes<'a> = &'a dyn Fn(&[u8]) -> bool;
+        let decoders: [Decodes<'_>; 3] = [
             &|data| JobSpec::decode(data).is_ok(),
             &|data| read_challenge(data).is_some(),
             &|data| spec.decode_commit(data, 2).is_ok(),

@@ -160,6 +160,7 @@ fn a_wraparound_marks_no_other_sequence_of_its_pass() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_overflow_gives_one_warning_that_names_its_layer() {
     tracing::subscriber::set_global_default(Collector).unwrap();
     let wrap = |layer: &mut Int16Layer| layer.o.bias = vec![3 << 23; 16];

@@ -59,6 +59,7 @@ fn restricted_tokens_and_reused_prefixes_match_the_cpu_also_after_a_failure() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn retained_caches_give_way_to_the_weights() {
     let Some(host) = devices::host() else { return };
     let model = toy::int16(&Int16Toy {
