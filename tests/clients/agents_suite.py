@@ -105,8 +105,7 @@ class OpenAI(unittest.TestCase):
             [call] = verified.choices[0].message.tool_calls
             self.assertEqual(json.loads(call.arguments), response.output[0].parsed_arguments.model_dump())
 
-    def test_one_proof_covers_all_turns_of_a_chat(self) -> None:
-        """The turns wait for each other until the recorder waits for their proof."""
+    def test_each_turn_of_a_chat_has_a_proof_of_its_own(self) -> None:
         recorder = Recorder(MODEL_ID)
         client = openai.OpenAI(base_url=BASE, api_key="none", http_client=recorder.attach(openai.DefaultHttpxClient()))
         messages: list[Any] = []
@@ -116,8 +115,7 @@ class OpenAI(unittest.TestCase):
             messages.append(completion.choices[0].message)
         choices = [step.choices[0] for step in recorder.verify()]
         self.assertEqual([choice.message.content for choice in choices], ["Ok."] * 8)
-        self.assertEqual(len({choice.digest for choice in choices}), 1)
-        # Eight sequences in one batch would share a proof too.
+        self.assertEqual(len({choice.digest for choice in choices}), 8)
         self.assertEqual({choice.sequence for choice in choices}, {0})
 
 
