@@ -57,15 +57,15 @@ test("both APIs are recorded as they were sent and received, streamed and not", 
   }
 });
 
-test("one proof covers all turns of a chat", async () => {
+test("each turn of a chat has a proof of its own", async () => {
   const { recorder, client } = recordedClient();
   const messages = [];
   for (let turn = 0; turn < 4; turn++) {
     messages.push({ role: "user", content: `Node ${turn}?` });
     messages.push((await client.chat.completions.create({ ...chat, messages, prove: true })).choices[0].message);
   }
-  const proved = (await recorder.verify()).map(({ choices: [{ digest, sequence }] }) => ({ digest, sequence }));
-  assert.deepEqual(proved, Array(4).fill({ digest: proved[0].digest, sequence: 0 }));
+  const digests = (await recorder.verify()).map(({ choices: [{ digest }] }) => digest);
+  assert.equal(new Set(digests).size, 4);
 });
 
 test("an agent of the AI SDK verifies strictly over both APIs", async () => {
