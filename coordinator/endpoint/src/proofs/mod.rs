@@ -115,7 +115,7 @@ struct Inner {
     stopped: bool,
 }
 
-/// What a server's proof queue must know from its start.
+/// The settings with which a server's proof queue starts.
 pub(crate) struct QueueSettings {
     /// The ids of the served models.
     pub models: Vec<Digest>,

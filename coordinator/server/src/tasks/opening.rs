@@ -24,7 +24,7 @@ pub(crate) struct Opening {
     pub(super) news: Mutex<News>,
 }
 
-/// What the scheduler has reported about a job, and what it needs to send the job's tasks.
+/// The scheduler's reports about a job, and the data that its tasks are sent with.
 #[derive(Debug, Default)]
 pub(crate) struct News {
     pub(crate) progress: TaskProgress,

@@ -23,7 +23,7 @@ use std::ops::Range;
 /// A job that has passed every check, and has not started.
 #[derive(Clone)]
 pub struct Job {
-    /// What the proof states. Unless the job is a chain, this is its one statement.
+    /// The claim of the proof. Unless the job is a chain, this is its one statement.
     spec: JobSpec,
     mode: JobMode,
     /// The tokens that `spec` omits, which its permit carries.

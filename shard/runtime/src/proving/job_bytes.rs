@@ -185,7 +185,7 @@ pub struct JobSpec {
     pub lists: Vec<i64>,
     /// Present if and only if the model has hidden weights.
     pub permit: Option<Permit>,
-    /// What precedes the own rows, if this is a link.
+    /// The inherited part of the text, if this is a link.
     pub link: Option<LinkSpec>,
 }
 
