@@ -115,6 +115,7 @@ fn write_seed_file(target: &str, name: &str, bytes: &[u8]) {
 fn write_seeds() {
     write_joining_seeds();
     write_log_seeds();
+    write_run_seeds();
     write_frame_seeds();
     write_proof_seeds();
     write_job_seeds(1, "decoder", &GROUPED_DECODER);
@@ -195,6 +196,41 @@ fn write_joining_seeds() {
     admissions
         .add_token(token_request)
         .expect("the token order is valid");
+}
+
+/// Returns the seeds of a run: its golden entries, which are one of each kind of change, and a
+/// snapshot in which it has a result.
+fn run_seeds() -> [(&'static str, Vec<u8>); 2] {
+    let entries: Vec<Vec<u8>> = include_str!("../core/src/ledger/golden.hex")
+        .lines()
+        .filter_map(|line| line.strip_prefix("Run")?.split_once(' '))
+        .map(|(_, digits)| hex::decode(digits).expect("hexadecimal"))
+        .collect();
+    let mut encoded_entries = vec![0];
+    for bytes in &entries {
+        assert!(matches!(Entry::decode(bytes), Some(Entry::Run { .. })));
+        encoded_entries.extend([&(bytes.len() as u16).to_le_bytes()[..], bytes].concat());
+    }
+    let mut ledger = Ledger::default();
+    for (index, bytes) in (1..).zip(&entries[..2]) {
+        ledger.apply(index, bytes);
+    }
+    let snapshot = [vec![1], ledger.snapshot()].concat();
+    [("run", encoded_entries), ("run-ledger", snapshot)]
+}
+
+fn write_run_seeds() {
+    for (name, bytes) in run_seeds() {
+        write_seed_file("log", name, &bytes);
+    }
+}
+
+#[test]
+fn the_seeds_have_every_change_of_a_run() {
+    let seeds = read_seeds("log");
+    for (name, bytes) in run_seeds() {
+        assert!(seeds.contains(&(name.to_owned(), bytes)), "{name}");
+    }
 }
 
 /// Writes the ledger entries of one job from opening to publication, and the Raft structures that

@@ -1,4 +1,6 @@
 //! Parses the location of an S3 bucket.
+//!
+//! `url` is not used for `s3://`, because it would resolve a `..` in the prefix instead of refusing it.
 
 use super::BlobError;
 

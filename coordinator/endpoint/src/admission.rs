@@ -12,8 +12,8 @@ use axum::http::header::{
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use obelysk_net::address::{is_loopback_host, parse_origin};
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -256,13 +256,20 @@ fn is_origin_allowed(service: &Service, headers: &HeaderMap, origin: &HeaderValu
         return false;
     };
     let host_header = headers.get(HOST).and_then(|host| host.to_str().ok());
-    let origin_host = origin.split_once("://").map(|(_, origin_host)| origin_host);
-    (host_header.is_some() && origin_host == host_header)
+    host_header.is_some_and(|host| is_same_host(origin, host))
         || service
             .config
             .origins
             .iter()
             .any(|allowed_origin| allowed_origin.trim_end_matches('/') == origin)
+}
+
+/// Whether an origin has the host and port of a `Host` header. Its scheme may be either, because a
+/// proxy in front of this server may end TLS.
+fn is_same_host(origin: &str, host: &str) -> bool {
+    parse_origin(origin).is_some_and(|origin| {
+        parse_origin(&format!("{}://{host}", origin.scheme())) == Some(origin)
+    })
 }
 
 /// Blocks DNS rebinding and cross-site form posts, which could reach a server without API keys. The
@@ -287,7 +294,7 @@ fn reject_cross_site(service: &Service, request: &Request) -> Result<(), ApiErro
         .get(HOST)
         .and_then(|host| host.to_str().ok())
         .unwrap_or_default();
-    if service.authenticator.is_auth_required() || is_loopback(host) {
+    if service.authenticator.is_auth_required() || is_loopback_host(host) {
         return Ok(());
     }
     let text = "without keys this server answers at localhost and 127.0.0.1 only: make a key with \
@@ -303,16 +310,6 @@ fn reject_cross_site(service: &Service, request: &Request) -> Result<(), ApiErro
 pub fn bearer(headers: &HeaderMap) -> Option<&str> {
     let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
-}
-
-/// Whether a `Host` header is `localhost` or a loopback address.
-pub fn is_loopback(host: &str) -> bool {
-    let name = match host.strip_prefix('[') {
-        Some(rest) => rest.split(']').next().unwrap_or_default(),
-        None => host.split(':').next().unwrap_or_default(),
-    };
-    name.eq_ignore_ascii_case("localhost")
-        || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
 fn with_cors_headers(mut response: Response, origin: Option<HeaderValue>) -> Response {
@@ -349,25 +346,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_literal_loopback_hosts_count_as_local() {
-        for host in [
-            "localhost",
-            "LOCALHOST:8000",
-            "127.0.0.1:8000",
-            "127.9.9.9",
-            "[::1]:80",
+    fn an_origin_matches_only_its_own_host_and_port() {
+        for (origin, host, is_same) in [
+            ("http://localhost:8000", "localhost:8000", true),
+            ("https://api.example", "API.example:443", true),
+            ("http://[::1]:8000", "[::1]:8000", true),
+            ("http://localhost:8001", "localhost:8000", false),
+            ("https://other.example", "api.example", false),
+            ("https://api.example", "other.example@api.example", false),
+            ("null", "null", false),
         ] {
-            assert!(is_loopback(host), "{host}");
-        }
-        for host in [
-            "",
-            "localhost.evil.example",
-            "127.0.0.1.example:80",
-            "10.0.0.1",
-            "[::2]:80",
-            "example",
-        ] {
-            assert!(!is_loopback(host), "{host}");
+            assert_eq!(is_same_host(origin, host), is_same, "{origin} at {host}");
         }
     }
 }

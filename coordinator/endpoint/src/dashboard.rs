@@ -1,7 +1,7 @@
 //! Serves a read-only cluster dashboard. A browser that has the secret URL sees the same data as an
 //! administrator's `obelysk cluster top`.
 
-use crate::admission::{bearer, is_loopback};
+use crate::admission::bearer;
 use crate::config::EndpointError;
 use crate::error::{ApiError, json_response};
 use crate::id::random;
@@ -14,6 +14,7 @@ use axum::extract::{Query, State};
 use axum::http::header::HOST;
 use axum::http::{HeaderMap, Response, StatusCode};
 use axum::routing::get;
+use obelysk_net::address::is_loopback_host;
 use obelysk_net::watch::WatchExt as _;
 use serde::Deserialize;
 use serde_json::Value;
@@ -85,7 +86,7 @@ async fn poll_snapshot(
         .get(HOST)
         .and_then(|host| host.to_str().ok())
         .unwrap_or_default();
-    if bearer(&headers) != Some(&state.secret) || !is_loopback(host) {
+    if bearer(&headers) != Some(&state.secret) || !is_loopback_host(host) {
         return Err(ApiError::new(
             StatusCode::UNAUTHORIZED,
             "no_secret",

@@ -1,8 +1,8 @@
 //! Implements RFC 6962 Merkle trees, which give one root hash for a whole log and a short inclusion
 //! path for each line.
 //!
-//! `ct-merkle` only checks this file in a test. Its tree would keep every line in memory, and gives no root or
-//! path for an earlier size, which checkpoints and audits need.
+//! `ct-merkle` only checks this file in a test. It takes lines instead of their hashes, so its tree would keep every
+//! line in memory, and it gives no root or path for an earlier size, which checkpoints and audits need.
 
 use obelysk_protocol::transcript::Digest;
 use ring::digest::{Context, SHA256};

@@ -3,20 +3,11 @@
 use crate::error::ClientError;
 use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HOST, HeaderMap, HeaderName, ORIGIN};
 use hyper::http::request::Parts;
-use hyper::http::uri::Authority;
 use hyper::{Method, StatusCode, Version};
-use std::net::IpAddr;
+use obelysk_net::address::is_loopback_host;
 
 /// Browsers name the relation between a page and a request's target in this header.
 const FETCH_SITE: &str = "sec-fetch-site";
-
-fn is_loopback_host(host: &str) -> bool {
-    let Ok(authority) = host.parse::<Authority>() else {
-        return false;
-    };
-    let name = authority.host().trim_matches(['[', ']']);
-    name.eq_ignore_ascii_case("localhost") || name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-}
 
 fn header(headers: &HeaderMap, name: HeaderName) -> &str {
     let value = headers.get(name).and_then(|value| value.to_str().ok());

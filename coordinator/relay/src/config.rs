@@ -1,7 +1,7 @@
 //! Defines the relay's settings, and checks that keys never cross a network unencrypted.
 
 use crate::error::RelayError;
-use obelysk_endpoint::web::is_loopback;
+use obelysk_net::address::{is_loopback_url, parse_origin};
 use serde::Deserialize;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -70,7 +70,7 @@ impl RelayConfig {
                  `tls_cert`, `tls_key` and `url`, or listen on loopback behind an HTTPS proxy",
             );
         }
-        let is_https = self.url.strip_prefix("https://").is_some_and(is_host);
+        let is_https = parse_origin(&self.url).is_some_and(|url| url.scheme() == "https");
         if (has_tls || !self.url.is_empty()) && !is_https {
             return invalid(
                 "url",
@@ -85,9 +85,9 @@ impl RelayConfig {
 
     /// Returns the URL that clients use, without a trailing slash.
     pub(crate) fn public_url(&self, bound: SocketAddr) -> String {
-        match self.url.trim_end_matches('/') {
-            "" => format!("http://{bound}"),
-            url => url.to_owned(),
+        match parse_origin(&self.url) {
+            Some(url) => url.origin().ascii_serialization(),
+            None => format!("http://{bound}"),
         }
     }
 
@@ -116,15 +116,7 @@ impl RelayConfig {
 /// Whether `url` is plain HTTP on loopback, which only the relay's own machine can use.
 #[must_use]
 pub fn is_local_url(url: &str) -> bool {
-    url.strip_prefix("http://")
-        .is_some_and(|host| is_host(host) && is_loopback(host))
-}
-
-/// Whether `text` is a host with an optional port, and has no user name, path or query.
-fn is_host(text: &str) -> bool {
-    let host = text.trim_end_matches('/');
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".-:[]".contains(c);
-    !host.is_empty() && host.chars().all(is_allowed)
+    parse_origin(url).is_some_and(|origin| origin.scheme() == "http") && is_loopback_url(url)
 }
 
 #[cfg(test)]
@@ -144,6 +136,8 @@ mod tests {
             ("", true),
             ("url = 'https://relay.example/'", true),
             ("url = 'http://relay.example'", false),
+            ("url = 'https://relay.example:port'", false),
+            ("url = 'https://relay.example/reports'", false),
             ("url = 'https://user@relay.example'", false),
             ("listen = '0.0.0.0:1'\nurl = 'https://a.example'", false),
             ("listen = '0.0.0.0:1'\ntls_cert = 'c'", false),

@@ -7,22 +7,27 @@
 use crate::ChainError;
 use crate::chain::{Chain, LandedTransaction, SendOutcome, TransactionStatus};
 use crate::transaction::SignedTransaction;
+use backon::{BackoffBuilder, ExponentialBuilder};
 use starknet_rust_core::types::Felt;
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-/// Initial interval between status polls. It doubles after each poll.
-const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(40);
 /// Maximum interval between status polls.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The intervals between status polls.
+const POLL_INTERVALS: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(40))
+    .with_max_delay(MAX_POLL_INTERVAL)
+    .without_max_times();
 /// Time for which a node may not yet report a transaction that it has just accepted. Gateways
 /// propagate transactions within seconds.
 pub(crate) const PROPAGATION_GRACE: Duration = Duration::from_secs(15);
-/// Delay before the first retry of a resend that got no response. It doubles each time, to respect
-/// rate limits.
-const INITIAL_RESEND_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of resends before the transaction is reported as dropped.
-const MAX_RESENDS: u32 = 3;
+const MAX_RESENDS: usize = 3;
+/// One delay for each resend, which applies if it gets no response. They grow to respect rate limits.
+const RESEND_DELAYS: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_secs(1))
+    .with_max_times(MAX_RESENDS);
 /// Number of blocks that are scanned one by one for the transaction that used a nonce. Larger
 /// ranges are first narrowed by binary search.
 const LINEAR_SCAN_BLOCKS: u64 = 8;
@@ -77,14 +82,14 @@ where
         reason,
     };
     let start = Instant::now();
-    let mut poll_interval = INITIAL_POLL_INTERVAL;
+    let mut poll_intervals = POLL_INTERVALS.build();
     let mut next_resend = start
         + if pending.just_accepted {
             PROPAGATION_GRACE
         } else {
             Duration::ZERO
         };
-    let mut resends = 0;
+    let mut resend_delays = RESEND_DELAYS.build();
     let mut next_block = pending.block;
     let mut last_status = "it is not in a block yet".to_owned();
     loop {
@@ -143,14 +148,13 @@ where
                 }
             }
             TransactionStatus::Unknown if Instant::now() >= next_resend => {
-                if resends == MAX_RESENDS {
+                let Some(resend_delay) = resend_delays.next() else {
                     return Err(ChainError::Dropped {
                         label: pending.label.to_owned(),
                         hash,
                         reason: last_status,
                     });
-                }
-                resends += 1;
+                };
                 next_resend = Instant::now() + PROPAGATION_GRACE;
                 match send().await {
                     // A bad nonce means that the nonce advanced between the poll and the resend.
@@ -162,7 +166,7 @@ where
                     }
                     SendOutcome::Unknown(reason) => {
                         last_status = reason;
-                        next_resend = Instant::now() + INITIAL_RESEND_DELAY * 2u32.pow(resends - 1);
+                        next_resend = Instant::now() + resend_delay;
                     }
                 }
             }
@@ -171,8 +175,7 @@ where
         if start.elapsed() >= timeout {
             return Err(unknown_outcome_error(last_status));
         }
-        tokio::time::sleep(poll_interval).await;
-        poll_interval = (poll_interval * 2).min(MAX_POLL_INTERVAL);
+        tokio::time::sleep(poll_intervals.next().unwrap_or(MAX_POLL_INTERVAL)).await;
     }
 }
 

@@ -7,10 +7,12 @@
 use crate::ChainError;
 use crate::error::{revert_reason, shorten};
 use crate::terminal::note;
+use backon::{BackoffBuilder, ExponentialBuilder};
 use reqwest::header::{HeaderMap, HeaderValue, RETRY_AFTER};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::time::Duration;
+use url::{Host, Url};
 
 /// Maximum size of a response. A class is at most 4 MB, but several times that as JSON.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
@@ -20,10 +22,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a read is retried outside a session, so that a wrong URL fails at once.
 const READ_TIMEOUT: Duration = Duration::from_millis(600);
-/// Delay after the first failed read. It doubles with each retry.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
+/// Number of retries that fit into [`READ_TIMEOUT`].
+const MIN_RETRIES: usize = 2;
 /// The longest delay between two attempts.
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
+/// The delays after failed reads.
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(200))
+    .with_max_delay(MAX_BACKOFF)
+    .without_max_times();
 /// Maximum number of times that a request waits for a rate limit. The waits start at one second and
 /// double, adding up to a minute, which is the window that most providers use.
 const MAX_RATE_LIMIT_WAITS: u32 = 6;
@@ -45,7 +52,7 @@ pub type RpcFuture<'a, T> =
 #[derive(Clone)]
 pub struct Rpc {
     http: reqwest::Client,
-    url: reqwest::Url,
+    url: Url,
     node: String,
     headers: HeaderMap,
 }
@@ -71,7 +78,7 @@ impl Rpc {
     pub fn with_proxy(url: &str, proxy: Option<&str>) -> Result<Self, ChainError> {
         // Do not echo the input: even a mistyped URL may contain an access key.
         let invalid_url = || ChainError::Url("the given value".to_owned());
-        let url: reqwest::Url = url.parse().map_err(|_| invalid_url())?;
+        let url: Url = url.parse().map_err(|_| invalid_url())?;
         let host = url
             .host_str()
             .filter(|_| matches!(url.scheme(), "http" | "https"))
@@ -96,7 +103,7 @@ impl Rpc {
                     .filter(|_| is_supported)
                     .ok_or_else(invalid_proxy)?,
             );
-        } else if is_loopback(host) {
+        } else if is_loopback(&url) {
             // A proxy from the environment would see the keys in the URL and the headers, and could
             // not reach this machine.
             http = http.no_proxy();
@@ -188,23 +195,24 @@ impl Rpc {
         timeout: Duration,
     ) -> Result<Value, ChainError> {
         let started = std::time::Instant::now();
-        let mut paused = Duration::ZERO;
+        let mut delays = BACKOFF.build();
+        let mut retries = 0;
         let mut waits = 0;
         loop {
             let pause = match self.post(method, params, 1 << waits).await {
                 // A read has its first retries even if a single attempt takes longer than `timeout`.
                 Err(ChainError::Unreachable { node, reason })
-                    if paused < timeout.min(READ_TIMEOUT) || started.elapsed() < timeout =>
+                    if (retries < MIN_RETRIES && !timeout.is_zero())
+                        || started.elapsed() < timeout =>
                 {
-                    if paused == READ_TIMEOUT {
+                    if retries == MIN_RETRIES {
                         let seconds = timeout.as_secs();
                         note(&format!(
                             "{node} does not answer ({reason}): retrying for {seconds} s"
                         ));
                     }
-                    let pause = (paused + INITIAL_BACKOFF).min(MAX_BACKOFF);
-                    paused += pause;
-                    pause
+                    retries += 1;
+                    delays.next().unwrap_or(MAX_BACKOFF)
                 }
                 Err(ChainError::Throttled { wait_s, .. })
                     if waits < MAX_RATE_LIMIT_WAITS && wait_s <= MAX_RATE_LIMIT_WAIT_S =>
@@ -314,12 +322,12 @@ impl Rpc {
     }
 }
 
-fn is_loopback(host: &str) -> bool {
-    host == "localhost"
-        || host
-            .trim_matches(['[', ']'])
-            .parse::<std::net::IpAddr>()
-            .is_ok_and(|ip| ip.is_loopback())
+fn is_loopback(url: &Url) -> bool {
+    match url.host() {
+        Some(Host::Ipv4(address)) => address.is_loopback(),
+        Some(Host::Ipv6(address)) => address.is_loopback(),
+        host => host == Some(Host::Domain("localhost")),
+    }
 }
 
 pub(crate) fn parse_result<T: DeserializeOwned>(

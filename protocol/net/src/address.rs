@@ -1,8 +1,12 @@
 //! Parses and formats a coordinator's address, `host:port#fingerprint`. The fingerprint pins the
-//! cluster's certificate authority (CA).
+//! cluster's certificate authority (CA). Also classifies the hosts and URLs of HTTP servers.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::str::FromStr;
+
+use hyper::http::uri::Authority;
+use url::Url;
 
 use crate::error::NodeError;
 use crate::transport::Fingerprint;
@@ -74,18 +78,84 @@ impl fmt::Display for CoordinatorAddress {
 /// the secrets in its requests.
 #[must_use]
 pub fn is_loopback_url(url: &str) -> bool {
-    reqwest::Url::parse(url).is_ok_and(|url| {
-        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-        host == "localhost"
-            || host
-                .parse()
-                .is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
-    })
+    Url::parse(url).is_ok_and(|url| url.host_str().is_some_and(is_loopback_host))
+}
+
+/// Returns whether a host with an optional port, as in a `Host` header, is `localhost` or a
+/// loopback address. No name is resolved, because anyone can point their own at this machine.
+#[must_use]
+pub fn is_loopback_host(host: &str) -> bool {
+    // An IPv6 address without brackets is no authority, and is taken as it is.
+    let authority = host.parse::<Authority>().ok();
+    let name = authority.as_ref().map_or(host, Authority::host);
+    let address = name.trim_matches(['[', ']']).parse::<IpAddr>();
+    let is_loopback =
+        name.eq_ignore_ascii_case("localhost") || address.is_ok_and(|ip| ip.is_loopback());
+    is_loopback && !host.contains('@')
+}
+
+/// Parses an origin: an HTTP or HTTPS URL without credentials, a path, a query or a fragment.
+#[must_use]
+pub fn parse_origin(text: &str) -> Option<Url> {
+    let url = Url::parse(text.trim_end_matches('/')).ok()?;
+    let is_origin = matches!(url.scheme(), "http" | "https")
+        && url.as_str() == format!("{}/", url.origin().ascii_serialization());
+    is_origin.then_some(url)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_literal_loopback_hosts_count_as_local() {
+        for host in [
+            "localhost",
+            "LOCALHOST:8000",
+            "127.0.0.1:8000",
+            "127.9.9.9",
+            "[::1]:80",
+        ] {
+            assert!(is_loopback_host(host), "{host}");
+            assert!(is_loopback_url(&format!("http://{host}/v1")), "{host}");
+        }
+        assert!(is_loopback_host("::1"));
+        for host in [
+            "",
+            "localhost.evil.example",
+            "127.0.0.1.example:80",
+            "localhost:1@evil.example",
+            "10.0.0.1",
+            "[::2]:80",
+            "example",
+        ] {
+            assert!(!is_loopback_host(host), "{host}");
+            assert!(!is_loopback_url(&format!("http://{host}/v1")), "{host}");
+        }
+    }
+
+    #[test]
+    fn an_origin_has_only_a_scheme_a_host_and_a_port() {
+        let origin = |text| parse_origin(text).map(String::from);
+        assert_eq!(
+            origin("HTTPS://A.example:443/").unwrap(),
+            "https://a.example/"
+        );
+        assert_eq!(origin("http://[::1]:9").unwrap(), "http://[::1]:9/");
+        for text in [
+            "null",
+            "a.example",
+            "ftp://a.example",
+            "https://",
+            "https://me@a.example",
+            "https://a.example/b",
+            "https://a.example?b",
+            "https://a.example#b",
+            "https://a.example:70000",
+        ] {
+            assert_eq!(origin(text), None, "{text}");
+        }
+    }
 
     #[test]
     fn address_round_trips_through_text() {

@@ -1,14 +1,16 @@
-//! Exponential backoff for retries. Callers decide what to retry and do the waiting, so the type
-//! needs no clock.
+//! Exponential backoff for retries that have no last attempt. `backon` computes the delays. Callers
+//! decide what to retry and do the waiting, so the type needs no clock.
 
 use std::time::Duration;
 
+use backon::{BackoffBuilder, ExponentialBuilder};
+
 /// A sequence of delays that doubles from a first delay up to a maximum.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct Backoff {
-    first: Duration,
-    max: Duration,
-    next: Duration,
+    builder: ExponentialBuilder,
+    /// `None` until the first delay is taken, so that a backoff can be a constant.
+    delays: Option<<ExponentialBuilder as BackoffBuilder>::Backoff>,
 }
 
 impl Backoff {
@@ -16,22 +18,23 @@ impl Backoff {
     #[must_use]
     pub const fn new(first: Duration, max: Duration) -> Self {
         Self {
-            first,
-            max,
-            next: first,
+            builder: ExponentialBuilder::new()
+                .with_min_delay(first)
+                .with_max_delay(max)
+                .without_max_times(),
+            delays: None,
         }
     }
 
-    /// Returns the delay before the next attempt, and doubles the one after it.
+    /// Returns the delay before the next attempt.
     pub fn next_delay(&mut self) -> Duration {
-        let delay = self.next.min(self.max);
-        self.next = delay.saturating_mul(2);
-        delay
+        let delays = self.delays.get_or_insert_with(|| self.builder.build());
+        delays.next().expect("the number of attempts has no limit")
     }
 
     /// Returns to the first delay. Call this after a success.
-    pub const fn reset(&mut self) {
-        self.next = self.first;
+    pub fn reset(&mut self) {
+        self.delays = None;
     }
 }
 

@@ -1,5 +1,6 @@
 //! Measures this process's resource usage: the CPU time of all its threads, and its peak memory.
 
+use bytesize::ByteSize;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -96,19 +97,10 @@ fn parse_cpu_time(stat: &str) -> Option<Duration> {
     ))
 }
 
-/// Formats a byte count in binary units, such as MiB. `bytesize` would save only these few lines, and add a
-/// dependency to the proxy.
+/// Formats a byte count in binary units, such as MiB.
 #[must_use]
 pub fn format_bytes(bytes: u64) -> String {
-    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    match bytes.checked_ilog(1024).unwrap_or(0) {
-        0 => format!("{bytes} B"),
-        power => format!(
-            "{:.2} {}",
-            bytes as f64 / 1024u64.pow(power) as f64,
-            UNITS[power as usize]
-        ),
-    }
+    format!("{:.2}", ByteSize(bytes).display().iec())
 }
 
 /// Returns the peak resident memory of this process, or 0 if the system does not report it.

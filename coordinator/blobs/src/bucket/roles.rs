@@ -3,10 +3,10 @@
 
 use std::fmt;
 use std::io::Read as _;
-use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use obelysk_net::address::is_loopback_url;
 use object_store::HeaderValue;
 use object_store::aws::{
     AmazonS3Builder, AmazonS3ConfigKey as ConfigKey, AwsCredential, AwsCredentialProvider,
@@ -275,9 +275,7 @@ fn parse_url(text: &str) -> Result<Url, String> {
 fn parse_protected_url(text: &str) -> Result<Url, String> {
     let url = parse_url(text)?;
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    let is_local = host == "localhost"
-        || AGENT_ADDRESSES.contains(&host)
-        || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    let is_local = is_loopback_url(url.as_str()) || AGENT_ADDRESSES.contains(&host);
     if url.scheme() == "https" || is_local {
         return Ok(url);
     }

@@ -20,6 +20,11 @@ const MAX_RUNS: usize = 4096;
 /// Maximum number of results in a run: three tasks for each of 2,000 segments, each done twice,
 /// plus a margin for retries.
 const MAX_RESULTS: usize = 1 << 14;
+/// Maximum size of all runs in a snapshot, which is half of the size that Raft sends. It fits 16 registrations
+/// of 2,000 segments, whose results have about 200 bytes each.
+pub(super) const MAX_RUNS_BYTES: usize = 64 << 20;
+/// Size in a snapshot of a run's entry without its change: length, version, kind, job and time.
+const ENTRY_BYTES: usize = 4 + 2 + 32 + 8;
 /// Maximum number of a run's files: its job's specification and result.
 const MAX_FILES: usize = 2;
 
@@ -43,6 +48,8 @@ pub struct Run {
     pub files: Vec<BlobRef>,
     /// The results, by task and node.
     pub results: BTreeMap<(TaskId, NodeKeyId), TaskRecord>,
+    /// The size of `results` in a snapshot.
+    results_bytes: usize,
 }
 
 impl Run {
@@ -79,6 +86,48 @@ impl Run {
         };
         std::iter::once(opened).chain(self.results.values().cloned().map(RunChange::Done))
     }
+
+    /// Returns its size in a snapshot.
+    fn snapshot_bytes(&self) -> usize {
+        // The change that opens it has an id and three lengths, and a digest and a length for each file.
+        let opened_bytes =
+            1 + 3 * 4 + self.name.len() + self.source.len() + (32 + 8) * self.files.len();
+        ENTRY_BYTES + opened_bytes + self.results_bytes
+    }
+
+    /// Removes a result, and returns its size in a snapshot.
+    fn remove_result(&mut self, key: (TaskId, NodeKeyId)) -> usize {
+        let bytes = self.results.remove(&key).map_or(0, |it| result_bytes(&it));
+        self.results_bytes -= bytes;
+        bytes
+    }
+
+    /// Removes the result with the least id, and returns its size in a snapshot.
+    fn evict_result(&mut self) -> Option<usize> {
+        let key = *self.results.keys().next()?;
+        Some(self.remove_result(key))
+    }
+}
+
+fn result_bytes(record: &TaskRecord) -> usize {
+    let mut writer = Writer::default();
+    write_result(&mut writer, record);
+    ENTRY_BYTES + writer.0.len()
+}
+
+/// Evicts results until the runs fit [`MAX_RUNS_BYTES`], first from the run that has been idle longest.
+/// If that run is resumed, their tasks are done again.
+fn evict_excess(runs: &mut BTreeMap<JobId, Run>) {
+    let total: usize = runs.values().map(Run::snapshot_bytes).sum();
+    let mut excess = total.saturating_sub(MAX_RUNS_BYTES);
+    while excess > 0
+        && let Some(bytes) = (runs.values_mut())
+            .filter(|run| !run.results.is_empty())
+            .min_by_key(|run| run.updated_unix_s)
+            .and_then(Run::evict_result)
+    {
+        excess = excess.saturating_sub(bytes);
+    }
 }
 
 pub(super) fn apply(runs: &mut BTreeMap<JobId, Run>, job: JobId, change: RunChange, unix_s: u64) {
@@ -112,24 +161,51 @@ pub(super) fn apply(runs: &mut BTreeMap<JobId, Run>, job: JobId, change: RunChan
                 record.spent = Spent::default();
             }
             let key = (task, node);
-            if run.results.len() >= MAX_RESULTS && !run.results.contains_key(&key) {
-                run.results.pop_first();
+            run.remove_result(key);
+            if run.results.len() >= MAX_RESULTS {
+                run.evict_result();
             }
+            run.results_bytes += result_bytes(&record);
             run.results.insert(key, record);
         }
-        RunChange::Retracted { task, node } => drop(run.results.remove(&(task, node))),
+        RunChange::Retracted { task, node } => {
+            run.remove_result((task, node));
+        }
         RunChange::Finished(result) => {
             run.results.clear();
+            run.results_bytes = 0;
             run.files = vec![result];
         }
         RunChange::Forgotten => drop(runs.remove(&job)),
     }
+    evict_excess(runs);
+}
+
+fn write_text(writer: &mut Writer, text: &str) {
+    writer.bytes(&text.as_bytes()[..text.floor_char_boundary(MAX_TEXT_BYTES)]);
+}
+
+fn write_result(writer: &mut Writer, TaskRecord { result, spent }: &TaskRecord) {
+    writer.u8(DONE);
+    writer.raw(&result.task.0);
+    writer.raw(&result.node.0);
+    write_text(writer, &result.name);
+    writer.length_prefix(result.outputs.len());
+    result
+        .outputs
+        .iter()
+        .for_each(|blob| writer.blob((*blob).into()));
+    // The first node of the author's machine is a list of at most one id.
+    writer.length_prefix(usize::from(result.first_node.is_some()));
+    result
+        .first_node
+        .iter()
+        .for_each(|node| writer.raw(&node.0));
+    writer.u64(spent.cpu_us);
+    writer.u64(spent.gpu_us);
 }
 
 pub(super) fn write_change(writer: &mut Writer, change: &RunChange) {
-    let text = |writer: &mut Writer, text: &str| {
-        writer.bytes(&text.as_bytes()[..text.floor_char_boundary(MAX_TEXT_BYTES)]);
-    };
     match change {
         RunChange::Opened {
             name,
@@ -137,29 +213,11 @@ pub(super) fn write_change(writer: &mut Writer, change: &RunChange) {
             files,
         } => {
             writer.u8(OPENED);
-            text(writer, name);
-            text(writer, source);
+            write_text(writer, name);
+            write_text(writer, source);
             writer.blobs(files);
         }
-        RunChange::Done(TaskRecord { result, spent }) => {
-            writer.u8(DONE);
-            writer.raw(&result.task.0);
-            writer.raw(&result.node.0);
-            text(writer, &result.name);
-            writer.length_prefix(result.outputs.len());
-            result
-                .outputs
-                .iter()
-                .for_each(|blob| writer.blob((*blob).into()));
-            // The first node of the author's machine is a list of at most one id.
-            writer.length_prefix(usize::from(result.first_node.is_some()));
-            result
-                .first_node
-                .iter()
-                .for_each(|node| writer.raw(&node.0));
-            writer.u64(spent.cpu_us);
-            writer.u64(spent.gpu_us);
-        }
+        RunChange::Done(record) => write_result(writer, record),
         RunChange::Retracted { task, node } => {
             writer.u8(RETRACTED);
             writer.raw(&task.0);

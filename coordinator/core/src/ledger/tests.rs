@@ -4,7 +4,7 @@
 use obelysk_net::engine::WorkKind;
 use obelysk_net::identity::Id;
 use obelysk_net::service::task_jobs::Spent;
-use obelysk_net::service::tasks::TaskResult;
+use obelysk_net::service::tasks::{MAX_OUTPUTS, TaskResult};
 use obelysk_wire::MAX_TEXT_BYTES;
 
 use super::*;
@@ -242,6 +242,53 @@ fn only_a_registration_pays_for_a_second_result() {
         }
         assert_eq!(ledger_from(&entries).runs()[&JOB_A].spent().cpu_us, cpu_us);
     }
+}
+
+#[test]
+fn the_longest_idle_run_loses_results_when_the_runs_outgrow_a_snapshot() {
+    // Each run fits alone, and has two thirds of the limit.
+    const RESULTS: u16 = 8000;
+    let mut ledger = Ledger::default();
+    for (job, unix_s) in [(JOB_B, 1), (JOB_A, 2)] {
+        let opened = RunChange::Opened {
+            name: "model".to_owned(),
+            source: "hf:org/model".to_owned(),
+            files: vec![blob(1)],
+        };
+        let results = (0..RESULTS).map(|number| {
+            let mut task = [0; 32];
+            task[..2].copy_from_slice(&number.to_be_bytes());
+            RunChange::Done(TaskRecord {
+                result: TaskResult {
+                    task: Id(task),
+                    node: Id([1; 32]),
+                    name: "n".repeat(MAX_TEXT_BYTES),
+                    outputs: vec![blob(2).into(); MAX_OUTPUTS],
+                    first_node: None,
+                },
+                spent: Spent::default(),
+            })
+        });
+        for change in std::iter::once(opened).chain(results) {
+            ledger.apply_entry(Entry::Run {
+                job,
+                change,
+                unix_s,
+            });
+        }
+    }
+    assert_eq!(ledger.runs()[&JOB_A].results.len(), usize::from(RESULTS));
+    let snapshot = ledger.snapshot();
+    let runs_bytes = snapshot.len() - Ledger::default().snapshot().len();
+    let spare_bytes = runs::MAX_RUNS_BYTES.checked_sub(runs_bytes);
+    // No more was evicted than necessary.
+    assert!(
+        spare_bytes.is_some_and(|bytes| bytes < 2 * MAX_TEXT_BYTES),
+        "{runs_bytes}"
+    );
+    let mut restored = Ledger::default();
+    restored.restore(&snapshot).unwrap();
+    assert!(restored == ledger, "the snapshot restores another state");
 }
 
 fn golden_lines() -> String {

@@ -16,6 +16,8 @@ const ROOTS_CONTEXT: &str = "state roots";
 /// The reason why an answer of a suitable model has a proof of format 4.
 const NOT_PLANNED: &str = "its request did not have `continued_proofs: true`, and it was not \
     proved as a turn of a named user's chat";
+/// The reason why an answer that had a continued proof is served another.
+const EXPIRED: &str = "its continued proof has expired";
 
 /// A continued proof's place in its chain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,12 +119,13 @@ impl Inner {
         };
         let Some(lineage) = &proof.lineage else {
             let reason = match &record.continued {
-                Some(State::Failed(reason)) => Some(reason),
-                _ => self.refusals.get(&record.model),
+                Some(State::Failed(reason)) => Some(reason.as_str()),
+                Some(State::Expired) => Some(EXPIRED),
+                _ => self.refusals.get(&record.model).map(String::as_str),
             };
             return json!({
                 "checkpoint": null, "inherited_tokens": 0, "new_tokens": null, "parent": null,
-                "reason": reason.map_or(NOT_PLANNED, String::as_str),
+                "reason": reason.unwrap_or(NOT_PLANNED),
             });
         };
         let parent = |parent: Parent| {

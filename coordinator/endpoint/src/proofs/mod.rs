@@ -62,7 +62,7 @@ use tokio::sync::watch;
 const HASH_CONTEXT: &str = "proof hash";
 
 /// The most recent backoff after a failure.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct Pause {
     until: Instant,
     /// The delays of the pauses that follow if proving keeps failing.

@@ -208,16 +208,22 @@ impl Record {
     /// Returns the variant that a client gets if it asks for `wanted`.
     pub const fn resolve(&self, wanted: Variant) -> Variant {
         match wanted {
-            Variant::Continued if self.continued.is_some() && !self.has_failed_to_continue() => {
-                Variant::Continued
-            }
+            Variant::Continued if self.prefers_continued() => Variant::Continued,
             Variant::Continued | Variant::Conversation => self.conversation_or_own(),
             Variant::Own | Variant::Compressed => wanted,
         }
     }
 
-    pub(crate) const fn has_failed_to_continue(&self) -> bool {
-        matches!(self.continued, Some(State::Failed(_)))
+    /// Whether a client that accepts a continued proof is told about that one. An expired one yields to
+    /// a stored proof, and is otherwise the one that a demand renews.
+    const fn prefers_continued(&self) -> bool {
+        match self.continued {
+            None | Some(State::Failed(_)) => false,
+            Some(State::Expired) => {
+                self.own.proof().is_none() && !matches!(self.conversation, Some(State::Proved(_)))
+            }
+            Some(_) => true,
+        }
     }
 
     /// Returns the state that a client sees. A deferred proof expires with any other, so that

@@ -235,6 +235,31 @@ async fn both_proofs_expire_and_only_a_demand_renews_them() {
 }
 
 #[tokio::test]
+async fn an_expired_continued_proof_yields_to_the_stored_own_proof() {
+    let server = proved_chat().await;
+    server.ask_for_own(1);
+    server.proofs.hurry(id(1), Own);
+    server.record(&server.start());
+    for record in server.proofs.inner().records.values_mut() {
+        if let Some(State::Proved(proof)) = &mut record.continued {
+            proof.unix_s = 0;
+        }
+    }
+    server.proofs.delete_expired(DELAY);
+    for proofs in [server.proofs.clone(), server.restart(&[MODEL])] {
+        assert_eq!(states(&proofs, 1), ["proved", "proved"]);
+        let state = proofs.state_of(id(1), "a", Continued).unwrap();
+        assert!(state["continued"]["checkpoint"].is_null(), "{state}");
+        assert_eq!(
+            state["continued"]["reason"],
+            "its continued proof has expired"
+        );
+        assert!(!proofs.can_demand(id(1), Continued));
+        assert_eq!(states(&proofs, 2), ["expired", "expired"]);
+    }
+}
+
+#[tokio::test]
 async fn a_deferred_proof_fails_while_its_model_is_not_served() {
     let server = proved_chat().await;
     let proofs = server.restart(&[]);

@@ -190,6 +190,7 @@ impl Inner {
     pub(super) fn next_batch(&mut self, batching: &Batching) -> Result<Batch, Option<Duration>> {
         if let Some(remaining) = self
             .pause
+            .as_ref()
             .and_then(|pause| pause.until.checked_duration_since(Instant::now()))
         {
             return Err(Some(remaining));
@@ -358,8 +359,8 @@ impl Proofs {
     pub(super) fn start_backoff(&self) {
         let mut inner = self.inner();
         let now = Instant::now();
-        if inner.pause.is_none_or(|pause| pause.until <= now) {
-            let mut backoff = inner.pause.map_or(BACKOFF, |pause| pause.backoff);
+        if inner.pause.as_ref().is_none_or(|pause| pause.until <= now) {
+            let mut backoff = inner.pause.take().map_or(BACKOFF, |pause| pause.backoff);
             let until = now + backoff.next_delay();
             inner.pause = Some(Pause { until, backoff });
         }

@@ -2,15 +2,16 @@
 //!
 //! The key goes to that address only: redirects are not followed, proxy settings in the
 //! environment are ignored, and the key is removed from every message that is quoted.
-//!
-//! Events are split here, so that they have the same limit on their size as any other response.
 
 use super::UpstreamError;
+use hyper::body::Bytes;
 use obelysk_net::address::is_loopback_url;
 use reqwest::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use reqwest::{RequestBuilder, Response, StatusCode, Url};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use sse_core::{SseDecoder, SseEvent};
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 /// Timeout for establishing a connection.
@@ -20,7 +21,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(300);
 /// All three engines close idle connections after five seconds, so older ones are not reused.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of a response or an event. Some repeat the prompt, which has at most 1 MiB.
-const MAX_MESSAGE_BYTES: usize = 16 << 20;
+const MAX_MESSAGE_BYTES: NonZeroUsize = NonZeroUsize::new(16 << 20).unwrap();
 /// Number of characters of an upstream's message that are quoted.
 const MAX_QUOTED_CHARS: usize = 300;
 /// The longest `Retry-After` that is passed on.
@@ -106,8 +107,8 @@ impl Client {
         let request = self.post_request(path, body).header(CONNECTION, "close");
         Ok(Events {
             response: self.send(request).await?,
-            buffer: Vec::new(),
-            searched: 0,
+            decoder: SseDecoder::with_limit(MAX_MESSAGE_BYTES),
+            unread: Bytes::new(),
         })
     }
 
@@ -199,58 +200,51 @@ impl Client {
     }
 }
 
-/// A stream of server-sent events, each of which has one line of data.
+/// A stream of server-sent events.
 pub(super) struct Events {
     response: Response,
-    /// Bytes that have arrived but are not a whole line yet.
-    buffer: Vec<u8>,
-    /// Length of the start of `buffer` that is known to have no line break.
-    searched: usize,
+    decoder: SseDecoder,
+    /// The part of the last chunk that the decoder has not read yet.
+    unread: Bytes,
 }
 
 impl Events {
     /// Returns the data of the next event, or `None` at the end of the stream.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<u8>>, UpstreamError> {
         loop {
-            let Some(offset) = self.buffer[self.searched..]
-                .iter()
-                .position(|&b| b == b'\n')
-            else {
-                self.searched = self.buffer.len();
-                if read_chunk(&mut self.response, &mut self.buffer).await? {
-                    continue;
+            match self.decoder.next(&mut self.unread) {
+                Some(Ok(SseEvent::Message(event))) => {
+                    return Ok((event.data.trim() != "[DONE]").then(|| event.data.into_bytes()));
                 }
-                return Ok(None);
-            };
-            let line: Vec<u8> = self.buffer.drain(..=self.searched + offset).collect();
-            self.searched = 0;
-            match line.strip_prefix(b"data:").map(<[u8]>::trim_ascii) {
-                Some(b"[DONE]") => return Ok(None),
-                Some(data) => return Ok(Some(data.to_vec())),
-                None => {}
+                Some(Ok(SseEvent::Retry(_))) => {}
+                Some(Err(_)) => return Err(too_large_error()),
+                None => match read_chunk(&mut self.response).await? {
+                    Some(chunk) => self.unread = chunk,
+                    None => return Ok(None),
+                },
             }
         }
     }
 }
 
-/// Appends the next bytes of a response to `buffer`, and returns whether there were any.
-async fn read_chunk(response: &mut Response, buffer: &mut Vec<u8>) -> Result<bool, UpstreamError> {
-    let interrupted = |error| UpstreamError::Interrupted(root_cause(&error));
-    let Some(chunk) = response.chunk().await.map_err(interrupted)? else {
-        return Ok(false);
-    };
-    if buffer.len() + chunk.len() > MAX_MESSAGE_BYTES {
-        let reason = format!("it has more than {MAX_MESSAGE_BYTES} bytes");
-        return Err(UpstreamError::Malformed(reason));
-    }
-    buffer.extend_from_slice(&chunk);
-    Ok(true)
+async fn read_chunk(response: &mut Response) -> Result<Option<Bytes>, UpstreamError> {
+    let chunk = response.chunk().await;
+    chunk.map_err(|error| UpstreamError::Interrupted(root_cause(&error)))
 }
 
 async fn read_body(mut response: Response) -> Result<Vec<u8>, UpstreamError> {
     let mut body = Vec::new();
-    while read_chunk(&mut response, &mut body).await? {}
+    while let Some(chunk) = read_chunk(&mut response).await? {
+        if body.len() + chunk.len() > MAX_MESSAGE_BYTES.get() {
+            return Err(too_large_error());
+        }
+        body.extend_from_slice(&chunk);
+    }
     Ok(body)
+}
+
+fn too_large_error() -> UpstreamError {
+    UpstreamError::Malformed(format!("it has more than {MAX_MESSAGE_BYTES} bytes"))
 }
 
 /// Returns the innermost error, such as "Connection refused". The outer ones add nothing.
@@ -260,4 +254,38 @@ fn root_cause(error: &reqwest::Error) -> String {
         cause = source;
     }
     cause.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use obelysk_test_support::http::{self, MockServer};
+
+    async fn read_events(body: String) -> Result<Vec<String>, UpstreamError> {
+        let server = MockServer::start(move |_| http::Response::new(200, body.clone()));
+        let client = Client::new(&server.url(), None)?;
+        let mut events = client.stream("/events", &Value::Null).await?;
+        let mut texts = Vec::new();
+        while let Some(data) = events.next().await? {
+            texts.push(String::from_utf8(data).unwrap());
+        }
+        Ok(texts)
+    }
+
+    #[tokio::test]
+    async fn events_may_have_any_line_ending_and_several_lines() {
+        let body =
+            ": ping\n\nretry: 5\ndata:1\r\n\r\ndata: [2,\rdata: 3]\r\rdata: [DONE]\n\ndata: 4\n\n";
+        assert_eq!(
+            read_events(body.to_owned()).await.unwrap(),
+            ["1", "[2,\n3]"]
+        );
+    }
+
+    #[tokio::test]
+    async fn an_event_beyond_the_limit_is_refused_before_it_ends() {
+        let body = format!("data: {}", "x".repeat(MAX_MESSAGE_BYTES.get() + 1));
+        let error = read_events(body).await.unwrap_err().to_string();
+        assert!(error.contains("more than 16777216 bytes"), "{error}");
+    }
 }

@@ -392,18 +392,16 @@ impl Forwarder {
 
     fn schedule_retry(&mut self, shared: &Shared, job: JobId, ended: &EndedJob, reason: String) {
         let previous = self.retries.remove(&job);
-        let mut backoff = previous
-            .as_ref()
-            .map_or(Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF), |retry| {
-                retry.backoff
-            });
         let text = clip(format!("{reason}; it is tried again"), MAX_TEXT_BYTES);
         shared.forwarding.set_state(job, DELAYED, &text);
-        if previous.is_none_or(|retry| retry.reason != reason) {
+        if previous.as_ref().is_none_or(|retry| retry.reason != reason) {
             shared
                 .observer
                 .on_delivery_event(job, ended, DELAYED, &text);
         }
+        let mut backoff = previous.map_or(Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF), |retry| {
+            retry.backoff
+        });
         let due_at = Instant::now() + backoff.next_delay();
         self.retries.insert(
             job,

@@ -195,7 +195,7 @@ impl Layout {
             return;
         }
         tracing::warn!(node = host.caller.name, model = %Id(self.model), reason, "node excluded from a model's placement");
-        let previous = self.exclusions.get(&host.caller.key);
+        let previous = self.exclusions.remove(&host.caller.key);
         let mut backoff = previous.map_or(Backoff::new(MIN_EXCLUSION, MAX_EXCLUSION), |previous| {
             previous.backoff
         });

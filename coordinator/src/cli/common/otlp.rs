@@ -5,16 +5,21 @@
 //! and the lease ([`obelysk_net::trace`]). Only job spans are exported. They contain no model
 //! input, no network addresses and no names other than node names. Spans that the collector does
 //! not accept are dropped, so exporting never blocks work.
-//!
-//! `opentelemetry-otlp` would replace only the request and its JSON, about 80 lines: the layer that derives
-//! the ids would stay. It needs four more OpenTelemetry crates, protobuf's and a client of its own for that,
-//! and it would not use the settings of the client that all other requests share.
 
-use obelysk_net::trace::{LeaseSpan, hex, job_span_id};
-use serde_json::{Value, json};
+use obelysk_net::trace::{LeaseSpan, job_span_id};
+use opentelemetry::trace::{
+    SpanContext, SpanId, SpanKind, Status, TraceFlags, TraceId, TraceState,
+};
+use opentelemetry::{InstrumentationScope, KeyValue};
+use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
+use opentelemetry_otlp::{Protocol, RetryPolicy, SpanExporter, WithExportConfig, WithHttpConfig};
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::trace::{
+    BatchConfigBuilder, BatchSpanProcessor, SpanData, SpanEvents, SpanLinks, SpanProcessor,
+};
 use std::fmt;
-use std::sync::mpsc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, SystemTime};
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id};
 use tracing::{Level, Subscriber};
@@ -23,29 +28,93 @@ use tracing_subscriber::layer::{Context, Layer};
 use tracing_subscriber::registry::LookupSpan;
 
 /// Name of the standard OpenTelemetry environment variable for the collector's URL.
-const DEFAULT_ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
+const ENDPOINT_VARIABLE: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 /// Maximum number of queued spans, which is a few minutes' worth on a busy cluster.
 const MAX_WAITING: usize = 4096;
 /// Maximum number of spans per request, which keeps a request under a megabyte.
 const MAX_BATCH: usize = 512;
+/// Time for which spans wait for others. It is short, because those that wait are lost at exit.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// Timeout of one request.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the tracing layer that exports spans, or `None` if no endpoint is set.
+/// Returns the tracing layer that exports spans, or `None` if no valid endpoint is set.
 pub(crate) fn layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> Option<impl Layer<S>> {
-    let endpoint = std::env::var(DEFAULT_ENDPOINT)
+    let endpoint = std::env::var(ENDPOINT_VARIABLE)
         .ok()
         .filter(|text| !text.is_empty())?;
+    let Some(export) = Export::to(&endpoint) else {
+        // Logging is not set up yet. The library's error would quote the URL, which may contain a password.
+        eprintln!(
+            "warning: traces are not exported: check the URL in {ENDPOINT_VARIABLE}, and the other OTEL variables"
+        );
+        return None;
+    };
     let target = Targets::new()
         .with_target("obelysk_coordinator", Level::INFO)
         .with_target("obelysk_node", Level::INFO);
-    Some(Export::to(&endpoint).with_filter(target))
+    Some(export.with_filter(target))
 }
 
-/// A tracing layer that passes closed spans to a background thread for sending.
-struct Export(mpsc::SyncSender<Record>);
+/// A tracing layer that passes closed spans to a background thread for sending. It takes the place
+/// of `tracing-opentelemetry`, which has the ids of spans generated instead of derived.
+struct Export(BatchSpanProcessor);
 
-/// The data recorded for one span of a job.
+impl Export {
+    /// Starts the thread that sends spans to the collector at `endpoint`, unless that is no URL.
+    fn to(endpoint: &str) -> Option<Self> {
+        let config = obelysk_model::fetch::client_config().timeout_global(Some(REQUEST_TIMEOUT));
+        let exporter = SpanExporter::builder()
+            .with_http()
+            .with_protocol(Protocol::HttpJson)
+            .with_endpoint(format!("{}/v1/traces", endpoint.trim_end_matches('/')))
+            .with_retry_policy(RetryPolicy::disabled())
+            .with_http_client(Client {
+                agent: config.build().into(),
+                is_failing: AtomicBool::new(false),
+            })
+            .build()
+            .ok()?;
+        let batching = BatchConfigBuilder::default()
+            .with_max_queue_size(MAX_WAITING)
+            .with_max_export_batch_size(MAX_BATCH)
+            .with_scheduled_delay(BATCH_DELAY)
+            .build();
+        let mut processor = BatchSpanProcessor::new(exporter, batching);
+        processor.set_resource(
+            &Resource::builder_empty()
+                .with_service_name("obelysk")
+                .build(),
+        );
+        Some(Self(processor))
+    }
+}
+
+/// Sends the exporter's requests with the proxy and the certificates of all other requests, and warns
+/// once per outage.
+#[derive(Debug)]
+struct Client {
+    agent: ureq::Agent,
+    is_failing: AtomicBool,
+}
+
+#[async_trait::async_trait]
+impl HttpClient for Client {
+    async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+        // The processor has a thread of its own, so this may block.
+        let outcome = self.agent.run(request.map(Vec::from));
+        let was_failing = self.is_failing.swap(outcome.is_err(), Ordering::Relaxed);
+        if !was_failing && let Err(error) = &outcome {
+            // Log the variable's name instead of the URL, which may contain a password.
+            tracing::warn!(%error, variable = ENDPOINT_VARIABLE, "cannot export traces; they are dropped until the collector accepts them again");
+        }
+        // A connection is reused only if its response was read.
+        let (head, mut body) = outcome?.into_parts();
+        Ok(Response::from_parts(head, body.read_to_vec()?.into()))
+    }
+}
+
+/// The data recorded for one open span of a job.
 struct Record {
     name: &'static str,
     /// The job's trace id, in hexadecimal.
@@ -53,64 +122,14 @@ struct Record {
     /// The unique number of the lease (one assignment of work to a node) that the span belongs to.
     epoch: u64,
     attributes: Vec<(&'static str, String)>,
-    from: SystemTime,
-    until: SystemTime,
-}
-
-impl Export {
-    /// Starts the thread that sends spans to the collector at `endpoint`.
-    fn to(endpoint: &str) -> Self {
-        let (records, inbox) = mpsc::sync_channel(MAX_WAITING);
-        let url = format!("{}/v1/traces", endpoint.trim_end_matches('/'));
-        // If the thread cannot be spawned, spans are dropped and nothing else is affected.
-        let _ = std::thread::Builder::new()
-            .name("otlp".to_owned())
-            .spawn(move || send(&url, &inbox));
-        Self(records)
-    }
-}
-
-/// Posts queued spans in batches until the layer is dropped, warning once per outage.
-fn send(url: &str, inbox: &mpsc::Receiver<Record>) {
-    let agent: ureq::Agent = obelysk_model::fetch::client_config()
-        .timeout_global(Some(PATIENCE))
-        .build()
-        .into();
-    let mut complained = false;
-    while let Ok(first) = inbox.recv() {
-        let batch: Vec<Record> = std::iter::once(first)
-            .chain(inbox.try_iter())
-            .take(MAX_BATCH)
-            .collect();
-        let body = request(&batch).to_string();
-        match agent.post(url).content_type("application/json").send(body) {
-            Ok(_) => complained = false,
-            Err(error) if !complained => {
-                // Log the variable's name instead of the URL, which may contain a password.
-                tracing::warn!(%error, variable = DEFAULT_ENDPOINT, "cannot export traces; they are dropped until the collector accepts them again");
-                complained = true;
-            }
-            Err(_) => {}
-        }
-    }
-}
-
-/// Builds the JSON body of one export request, following the OTLP specification.
-fn request(batch: &[Record]) -> Value {
-    let service = json!([{ "key": "service.name", "value": { "stringValue": "obelysk" } }]);
-    let spans: Vec<Value> = batch.iter().filter_map(Record::json).collect();
-    json!({ "resourceSpans": [{
-        "resource": { "attributes": service },
-        "scopeSpans": [{ "scope": { "name": "obelysk", "version": env!("CARGO_PKG_VERSION") }, "spans": spans }],
-    }] })
+    start_time: SystemTime,
 }
 
 impl Record {
-    /// Converts the span to OTLP JSON, or returns `None` if its trace id is invalid.
-    fn json(&self) -> Option<Value> {
-        let mut trace_id = [0; 16];
-        hex::decode_to_slice(&self.trace, &mut trace_id).ok()?;
-        let root = job_span_id(&trace_id);
+    /// Ends the span, or returns `None` if its trace id is invalid.
+    fn end(self) -> Option<SpanData> {
+        let trace_id = TraceId::from_hex(&self.trace).ok()?;
+        let root = job_span_id(&trace_id.to_bytes());
         // Spans form three levels: the job, its leases, and the parts of each lease.
         let (id, parent) = match LeaseSpan::from_name(self.name) {
             None => (root, None),
@@ -120,20 +139,31 @@ impl Record {
                 Some(LeaseSpan::Lease.span_id(self.epoch)),
             ),
         };
-        let span_id = |id: u64| hex(&id.to_be_bytes());
-        let nanos = |at: SystemTime| {
-            at.duration_since(UNIX_EPOCH)
-                .unwrap_or_default()
-                .as_nanos()
-                .to_string()
-        };
-        let attribute = |(key, value): &(&str, String)| json!({ "key": format!("obelysk.{key}"), "value": { "stringValue": value } });
-        // A `kind` of 1 is OTLP's `SPAN_KIND_INTERNAL`.
-        Some(json!({
-            "traceId": self.trace, "spanId": span_id(id), "parentSpanId": parent.map(span_id).unwrap_or_default(),
-            "name": self.name, "kind": 1, "startTimeUnixNano": nanos(self.from), "endTimeUnixNano": nanos(self.until),
-            "attributes": self.attributes.iter().map(attribute).collect::<Vec<_>>(),
-        }))
+        let attribute =
+            |(key, value): (&str, String)| KeyValue::new(format!("obelysk.{key}"), value);
+        Some(SpanData {
+            span_context: SpanContext::new(
+                trace_id,
+                id.into(),
+                TraceFlags::SAMPLED,
+                false,
+                TraceState::NONE,
+            ),
+            parent_span_id: parent.map_or(SpanId::INVALID, SpanId::from),
+            parent_span_is_remote: self.name == LeaseSpan::Run.name(),
+            span_kind: SpanKind::Internal,
+            name: self.name.into(),
+            start_time: self.start_time,
+            end_time: SystemTime::now(),
+            attributes: self.attributes.into_iter().map(attribute).collect(),
+            dropped_attributes_count: 0,
+            events: SpanEvents::default(),
+            links: SpanLinks::default(),
+            status: Status::Unset,
+            instrumentation_scope: InstrumentationScope::builder("obelysk")
+                .with_version(env!("CARGO_PKG_VERSION"))
+                .build(),
+        })
     }
 }
 
@@ -167,28 +197,24 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Export {
         else {
             return;
         };
-        let now = SystemTime::now();
         let mut record = Record {
             name,
             trace: String::new(),
             epoch: 0,
             attributes: Vec::new(),
-            from: now,
-            until: now,
+            start_time: SystemTime::now(),
         };
         attributes.record(&mut record);
         span.extensions_mut().insert(record);
     }
 
     fn on_close(&self, id: Id, context: Context<'_, S>) {
-        let Some(mut record) = context
+        let record = context
             .span(&id)
-            .and_then(|span| span.extensions_mut().remove::<Record>())
-        else {
-            return;
-        };
-        record.until = SystemTime::now();
-        let _ = self.0.try_send(record);
+            .and_then(|span| span.extensions_mut().remove::<Record>());
+        if let Some(span) = record.and_then(Record::end) {
+            self.0.on_end(span);
+        }
     }
 }
 
@@ -196,6 +222,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Export {
 mod tests {
     use super::*;
     use obelysk_test_support::http::{MockServer, Response};
+    use serde_json::{Value, json};
+    use std::sync::mpsc;
     use tracing_subscriber::layer::SubscriberExt as _;
 
     #[test]
@@ -206,12 +234,12 @@ mod tests {
             Response::new(200, "{}")
         });
         let endpoint = format!("{}/", collector.url());
-        let subscriber = tracing_subscriber::registry().with(Export::to(&endpoint));
+        let subscriber = tracing_subscriber::registry().with(Export::to(&endpoint).expect("a URL"));
         let job = [0xab; 32];
-        tracing::subscriber::with_default(subscriber, || {
-            drop(tracing::info_span!("unrelated", epoch = 1_u64));
-            drop(obelysk_net::trace::run_span(&job, "prove/3", 17, "rack-1"));
-        });
+        // The subscriber must outlive the export, because its thread ends with it.
+        let _guard = tracing::subscriber::set_default(subscriber);
+        drop(tracing::info_span!("unrelated", epoch = 1_u64));
+        drop(obelysk_net::trace::run_span(&job, "prove/3", 17, "rack-1"));
         let export = received
             .recv_timeout(Duration::from_secs(60))
             .expect("the spans are exported");
@@ -221,6 +249,8 @@ mod tests {
             "{head}"
         );
         let body: Value = serde_json::from_slice(&export.body).expect("JSON");
+        let service = &body["resourceSpans"][0]["resource"]["attributes"][0]["value"];
+        assert_eq!(service["stringValue"], "obelysk", "{body}");
         let spans = &body["resourceSpans"][0]["scopeSpans"][0]["spans"];
         assert_eq!(spans.as_array().map(Vec::len), Some(1), "{body}");
         let span = &spans[0];
@@ -247,27 +277,19 @@ mod tests {
             trace: "0123456789abcdef".repeat(2),
             epoch: 5,
             attributes: Vec::new(),
-            from: UNIX_EPOCH,
-            until: UNIX_EPOCH + Duration::from_nanos(7),
+            start_time: SystemTime::UNIX_EPOCH,
         };
-        let job = record("job").json().expect("the trace id is valid");
-        let lease = record("lease").json().expect("the trace id is valid");
-        assert_eq!(
-            (&job["spanId"], &job["parentSpanId"]),
-            (&json!("0123456789abcdef"), &json!(""))
-        );
-        assert_eq!(
-            (&lease["spanId"], &lease["parentSpanId"]),
-            (&json!("0000000000000005"), &job["spanId"])
-        );
-        assert_eq!(lease["endTimeUnixNano"], "7");
-        assert!(
-            Record {
-                trace: "nonsense".to_owned(),
-                ..record("job")
-            }
-            .json()
-            .is_none()
-        );
+        let ids = |name| {
+            let span = record(name).end().expect("the trace id is valid");
+            [span.span_context.span_id(), span.parent_span_id]
+        };
+        let root = SpanId::from(0x0123_4567_89ab_cdef_u64);
+        assert_eq!(ids("job"), [root, SpanId::INVALID]);
+        assert_eq!(ids("lease"), [SpanId::from(5_u64), root]);
+        let invalid = Record {
+            trace: "nonsense".to_owned(),
+            ..record("job")
+        };
+        assert!(invalid.end().is_none());
     }
 }

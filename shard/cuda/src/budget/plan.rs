@@ -5,6 +5,7 @@ use super::{
     generation_limit, headroom_bytes, offered_weight_bytes, waiting_witness_limit, weight_limit,
 };
 use crate::generation::{Generator, Parallelism, Share};
+use bytesize::ByteSize;
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::circuit::{BuildError, PublicInput, segment_count};
 use obelysk_protocol::transcript::Digest;
@@ -95,9 +96,9 @@ pub enum CpuReason {
     Int8,
     /// The weights do not fit.
     #[error(
-        "the weights ({:.1} GiB) exceed the GPU memory for them ({:.1} GiB)",
-        gib(*needed_bytes),
-        gib(*available_bytes)
+        "the weights ({}) exceed the GPU memory for them ({})",
+        ByteSize(*needed_bytes as u64),
+        ByteSize(*available_bytes as u64)
     )]
     Weights {
         /// The size of the stage's weights.
@@ -105,10 +106,6 @@ pub enum CpuReason {
         /// The memory for weights on all GPUs.
         available_bytes: usize,
     },
-}
-
-fn gib(bytes: usize) -> f64 {
-    bytes as f64 / f64::from(1 << 30)
 }
 
 /// The place where a machine's stage generates.

@@ -6,13 +6,13 @@ use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use obelysk_coordinator::server::relay_access::{self, RelayAccess};
 use obelysk_net::CoordinatorAddress;
+use obelysk_net::address::is_loopback_host;
 use obelysk_net::identity::Credential;
 use obelysk_net::service::Dialer;
 use obelysk_relay::is_local_url;
 use obelysk_runtime::cluster::credentials::ADMIN_FILE;
 use obelysk_sdk::Error;
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::path::Path;
 
 /// Asks the cluster for its relay. Returns `None` if there is no credential for a cluster, or the
@@ -90,9 +90,7 @@ pub(crate) fn find_credential(
 /// Refuses a loopback URL from a coordinator on another machine. Using it would send the key and
 /// the report to whatever listens on that port here.
 fn check_url(access: RelayAccess, coordinator_host: &str) -> Result<RelayAccess, Failure> {
-    let address = coordinator_host.trim_matches(['[', ']']).parse::<IpAddr>();
-    let is_local =
-        coordinator_host == "localhost" || address.is_ok_and(|address| address.is_loopback());
+    let is_local = is_loopback_host(coordinator_host);
     if access.url.starts_with("https://") || (is_local && is_local_url(&access.url)) {
         return Ok(access);
     }

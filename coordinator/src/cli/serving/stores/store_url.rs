@@ -1,7 +1,10 @@
 //! Parses and validates the URLs of remote stores. A URL must not contain credentials, and must use
 //! TLS unless its host is loopback.
+//!
+//! The parser is the HTTP client's, because `url` would drop `:443` and change the host's case, and with
+//! them the store's name in stored manifests and the name of its token's variable.
 
-use std::net::IpAddr;
+use obelysk_net::address::is_loopback_host;
 use ureq::http::Uri;
 
 /// Environment variable with the bearer token. It is used only if the command names a single host.
@@ -48,30 +51,34 @@ impl StoreUrl {
     /// The URL is malformed, has a query, a fragment or credentials, or uses neither HTTPS nor HTTP
     /// on loopback.
     pub(crate) fn parse(text: &str) -> Result<Self, UrlError> {
-        let (scheme, rest) = text.split_once("://").ok_or(UrlError::Scheme)?;
-        let scheme = scheme.to_ascii_lowercase();
-        if rest.contains(['?', '#']) {
+        if !text.contains("://") {
+            return Err(UrlError::Scheme);
+        }
+        // The parser would drop a fragment silently.
+        if text.contains(['?', '#']) {
             return Err(UrlError::QueryOrFragment);
         }
-        let slash = if rest.ends_with('/') { "" } else { "/" };
-        let base = format!("{scheme}://{rest}{slash}");
-        let uri: Uri = base.parse().map_err(|_| UrlError::Malformed)?;
+        let uri: Uri = text.parse().map_err(|_| UrlError::Malformed)?;
+        let scheme = uri
+            .scheme_str()
+            .ok_or(UrlError::Scheme)?
+            .to_ascii_lowercase();
         let authority = uri.authority().ok_or(UrlError::Malformed)?;
         if authority.as_str().contains('@') {
             return Err(UrlError::Credentials);
         }
-        let host_name = authority.host().trim_matches(['[', ']']);
-        let is_loopback = host_name.eq_ignore_ascii_case("localhost")
-            || host_name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+        let is_loopback = is_loopback_host(authority.as_str());
         match scheme.as_str() {
             "https" => {}
             "http" if is_loopback => {}
             "http" => return Err(UrlError::Unencrypted),
             _ => return Err(UrlError::Scheme),
         }
+        let path = uri.path();
+        let slash = if path.ends_with('/') { "" } else { "/" };
         Ok(Self {
             host: authority.as_str().to_ascii_lowercase(),
-            base,
+            base: format!("{scheme}://{authority}{path}{slash}"),
             scheme,
             is_loopback,
         })
@@ -145,6 +152,11 @@ mod tests {
                 "http://127.0.0.1:9/x/",
                 "http://127.0.0.1:9/x/",
                 "http://127.0.0.1:9",
+            ),
+            (
+                "https://a.example:443",
+                "https://a.example:443/",
+                "https://a.example:443",
             ),
             ("http://[::1]:9/", "http://[::1]:9/", "http://[::1]:9"),
         ] {

@@ -3,18 +3,40 @@
 
 use crate::cli::common::shell::quote;
 use std::ffi::{OsStr, OsString};
+use url::{Position, Url};
+
+/// The kinds of store whose name is followed by a URL or a host.
+const STORE_KINDS: [&str; 3] = ["arweave:", "ipfs:", "irys:"];
 
 /// Collects the arguments of a command line.
 pub(crate) fn to_args(parts: &[&dyn AsRef<OsStr>]) -> Vec<OsString> {
     parts.iter().map(|part| part.as_ref().to_owned()).collect()
 }
 
-/// Reduces a URL to its scheme and host, because the other parts may contain secrets.
-pub(crate) fn redact_url(url: &str) -> String {
-    let (scheme, rest) = url.split_at(url.find("://").map_or(0, |index| index + "://".len()));
-    let (authority, path) = rest.split_once(['/', '?', '#']).unwrap_or((rest, ""));
-    let host = authority.rsplit('@').next().unwrap_or_default();
-    format!("{scheme}{host}{}", if path.is_empty() { "" } else { "/…" })
+/// Reduces a URL to its scheme and host, because the other parts may contain secrets. Nothing is
+/// shown of a malformed URL, whose host cannot be told from its password.
+pub(crate) fn redact_url(text: &str) -> String {
+    let with_kind = |kind| Some((kind, text.strip_prefix(kind)?));
+    let (kind, text) = STORE_KINDS
+        .into_iter()
+        .find_map(with_kind)
+        .unwrap_or(("", text));
+    // A host without a scheme is shown without one.
+    let (url, start) = match Url::parse(text) {
+        Ok(url) if url.has_host() => (Ok(url), Position::BeforeScheme),
+        _ if text.contains("://") => return format!("{kind}…"),
+        _ => (
+            Url::parse(&format!("https://{text}")),
+            Position::BeforeUsername,
+        ),
+    };
+    let Ok(url) = url else {
+        return format!("{kind}…");
+    };
+    let scheme = &url[start..Position::BeforeUsername];
+    let host = &url[Position::BeforeHost..Position::AfterPort];
+    let has_more = !matches!(&url[Position::BeforePath..], "" | "/");
+    format!("{kind}{scheme}{host}{}", if has_more { "/…" } else { "" })
 }
 
 /// Formats a command line for display and for the run's files, with URLs redacted.
@@ -62,6 +84,18 @@ mod tests {
             line("http://127.0.0.1:5050"),
             "submit --rpc http://127.0.0.1:5050 --register"
         );
+    }
+
+    #[test]
+    fn malformed_urls_show_no_secret() {
+        for (text, expected) in [
+            ("https://me:wo/rd@node.example", "…"),
+            ("node.example/word?next=https://other.example", "…"),
+            ("me:word@node.example/word", "node.example/…"),
+            ("localhost:5050/word", "localhost:5050/…"),
+        ] {
+            assert_eq!(redact_url(text), expected, "{text}");
+        }
     }
 
     #[test]
