@@ -164,6 +164,20 @@ impl Submitter {
         command::check_funds(&self.args, account, gas).await
     }
 
+    /// Returns the report of a claim that is verified already, and so needs no wrap. A key that is not cached is not
+    /// derived for this, because compressing gives it too.
+    async fn report_if_verified(
+        &self,
+        compressor: &Compressor,
+        model: &Registered,
+        proof: &[u8],
+    ) -> Result<Option<Report>, ChainError> {
+        match compressor.cached_key_and_claim(model, proof) {
+            Some(names) => command::report_if_verified(&self.args, &names).await,
+            None => Ok(None),
+        }
+    }
+
     /// Registers the model with the contract if necessary, and sends the proof's transactions.
     async fn submit(
         &self,
@@ -176,6 +190,12 @@ impl Submitter {
         let wrapped = match compressor {
             Some(compressor) => {
                 let account = command::check_compressed(&self.args, &self.home).await?;
+                if previous.is_none()
+                    && !compressor.is_wrapped(&proof)
+                    && let Some(report) = self.report_if_verified(compressor, model, &proof).await?
+                {
+                    return Ok(report);
+                }
                 // A submission that has begun may be partly paid, and its session makes the exact checks.
                 if previous.is_none()
                     && let Err(error) = self.check_funds(compressor, &account, &proof).await
@@ -314,11 +334,12 @@ impl Destination for Submitter {
         proof: Arc<Vec<u8>>,
     ) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         Box::pin(async move {
-            // The wrap is cached. No team is billed for it while the account could not submit it.
+            // The wrap is cached. No team is billed for it while the account could not submit it, or need not.
             if let Some(model) = self.model(&model)
                 && let Some(compressor) = self.compressor_of(&model)
                 && let Ok(account) = command::check_compressed(&self.args, &self.home).await
                 && (self.check_funds(compressor, &account, &proof).await).is_ok()
+                && let Ok(None) = self.report_if_verified(compressor, &model, &proof).await
             {
                 let _ = compressor.wrap(Some(job), model, proof).await;
             }

@@ -316,13 +316,7 @@ impl Payer {
             &order.to.parse()?,
             self.refund.unwrap_or(refund),
         )?;
-        Ok((
-            attempt,
-            Step {
-                label: "the deposit".to_owned(),
-                calls,
-            },
-        ))
+        Ok((attempt, Step::new("the deposit", calls)))
     }
 
     fn prepare_deposit(
@@ -525,10 +519,10 @@ impl Payer {
             parcel: prepared,
             ..
         } = self.ledger().payments[index].clone();
-        let step = Step {
-            label: format!("the {}", order.action.noun()),
-            calls: prepared.map(|prepared| prepared.calls).unwrap_or_default(),
-        };
+        let step = Step::new(
+            format!("the {}", order.action.noun()),
+            prepared.map(|prepared| prepared.calls).unwrap_or_default(),
+        );
         let send_result = match (&self.relayer, &step.calls[..]) {
             (Some(relayer), [spend]) => relayer.relay(&spend.data).await.map(|()| None),
             _ => {

@@ -106,6 +106,18 @@ impl Compressor {
         .await
     }
 
+    /// Like [`Self::key_and_claim`], but only if the key need not be derived.
+    pub(super) fn cached_key_and_claim(
+        &self,
+        model: &Registered,
+        proof: &[u8],
+    ) -> Option<ChainModel> {
+        let home = HomeFolder::find(Some(self.home.clone())).ok()?;
+        let statement = statement(proof).ok()?;
+        let key = compression::cached_key(Some(&home), model, &statement).ok()??;
+        Some(ChainModel::compressed(&statement, key))
+    }
+
     /// Runs long work on a thread of its own.
     async fn run<T: Send + 'static>(
         &self,

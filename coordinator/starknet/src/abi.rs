@@ -22,7 +22,7 @@ pub struct Abi {
 
 /// A callable function of a contract.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Function {
+pub(crate) struct Function {
     /// Name of the function.
     pub name: String,
     /// Argument types, as the Cairo compiler names them.
@@ -127,7 +127,7 @@ impl Abi {
     }
 
     /// Returns the functions in ABI order.
-    pub fn functions(&self) -> &[Function] {
+    pub(crate) fn functions(&self) -> &[Function] {
         &self.functions
     }
 

@@ -373,7 +373,7 @@ impl Chain {
     ///
     /// # Errors
     /// Fails if the node is unreachable.
-    pub async fn is_declared(&self, class: Felt) -> Result<bool, ChainError> {
+    pub(crate) async fn is_declared(&self, class: Felt) -> Result<bool, ChainError> {
         let params = json!({ "block_id": PRE_CONFIRMED, "class_hash": class });
         let definition: Option<Value> = none_if_not_found(
             self.rpc.read("starknet_getClass", params).await,

@@ -3,6 +3,7 @@
 
 use crate::ChainError;
 use crate::abi::Abi;
+use crate::error::shorten;
 use starknet_rust_core::types::contract::{CompiledClass, SierraClass};
 use starknet_rust_core::types::{Felt, FlattenedSierraClass};
 use std::path::{Path, PathBuf};
@@ -25,7 +26,8 @@ pub struct Artifact {
 }
 
 impl Artifact {
-    /// Reads the Sierra and CASM files of a contract.
+    /// Reads the Sierra and CASM files of a contract. The Sierra class is the compiler's output, or
+    /// a node's answer to `starknet_getClass`.
     ///
     /// # Errors
     /// Fails if a file is missing, larger than 32 MiB or not valid compiler output, or if the
@@ -33,7 +35,8 @@ impl Artifact {
     pub fn read(sierra: &Path, casm: &Path) -> Result<Self, ChainError> {
         let artifact_error = |path: &Path, reason: String| ChainError::Artifact {
             path: path.to_owned(),
-            reason,
+            // A parser's message quotes the value that it refuses, which can be most of the file.
+            reason: shorten(&reason),
         };
         let load = |path: &Path| {
             let length = std::fs::metadata(path)
@@ -47,8 +50,7 @@ impl Artifact {
             }
             std::fs::read(path).map_err(|e| artifact_error(path, e.to_string()))
         };
-        let class: SierraClass = serde_json::from_slice(&load(sierra)?)
-            .map_err(|e| artifact_error(sierra, e.to_string()))?;
+        let class = parse_sierra(&load(sierra)?).map_err(|e| artifact_error(sierra, e))?;
         let compiled: CompiledClass = serde_json::from_slice(&load(casm)?)
             .map_err(|e| artifact_error(casm, e.to_string()))?;
         let felts = class.sierra_program.len();
@@ -64,9 +66,6 @@ impl Artifact {
         let casm_hash = compiled
             .class_hash()
             .map_err(|e| artifact_error(casm, e.to_string()))?;
-        let class = class
-            .flatten()
-            .map_err(|e| artifact_error(sierra, e.to_string()))?;
         let hash = class.class_hash();
         Ok(Self {
             class: Arc::new(class),
@@ -114,6 +113,42 @@ impl Artifact {
     }
 }
 
+/// Parses a Sierra class. A node returns the ABI as the string that the class hash covers, so that
+/// string is kept as it is.
+fn parse_sierra(json: &[u8]) -> Result<FlattenedSierraClass, String> {
+    serde_json::from_slice(json).or_else(|_| {
+        let compiled: SierraClass = serde_json::from_slice(json).map_err(|e| e.to_string())?;
+        compiled.flatten().map_err(|e| e.to_string())
+    })
+}
+
 /// First Sierra version that is charged by gas. Public networks read the version from the program
 /// itself, but a local node reads it from the `contract_class_version` field.
 pub(crate) const GAS_PRICED_SIERRA_VERSION: &str = "1.7.0";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+
+    #[test]
+    fn a_class_is_read_as_a_node_returns_it_and_a_refusal_is_short() {
+        let artifacts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/artifacts");
+        let casm = artifacts.join("verdicts.casm.json");
+        let compiled = Artifact::read(&artifacts.join("verdicts.sierra.json"), &casm).unwrap();
+        let folder = tempfile::tempdir().unwrap();
+        let read = |class: &Value| {
+            let file = folder.path().join("fetched.json");
+            std::fs::write(&file, class.to_string()).unwrap();
+            Artifact::read(&file, &casm)
+        };
+        let mut fetched = json!(*compiled.class);
+        assert!(fetched["abi"].is_string());
+        assert_eq!(read(&fetched).unwrap().hash(), compiled.hash());
+
+        fetched["abi"] = json!("x".repeat(100_000));
+        fetched["sierra_program"].take();
+        let refusal = read(&fetched).unwrap_err().to_string();
+        assert!(refusal.len() < 1_000, "{refusal}");
+    }
+}

@@ -46,7 +46,7 @@ pub use verdict::VerdictArgs;
 pub use crate::arguments::parse_arguments;
 
 /// Environment variable with the URL of the RPC node.
-pub const RPC: &str = "OBELYSK_RPC";
+pub(crate) const RPC: &str = "OBELYSK_RPC";
 /// Fallback for [`RPC`]: the variable that other Starknet tools use.
 pub(crate) const FALLBACK_RPC: &str = "STARKNET_RPC";
 
@@ -164,7 +164,7 @@ pub struct PayArgs {
 /// Arguments of `cost`.
 #[derive(Args, Clone, Debug)]
 pub struct CostArgs {
-    /// Registered name or folder of the model. It may use any suite, but must not have hidden
+    /// Registered name or folder of the model, or a known preset or id. It may use any suite, but must not have hidden
     /// weights.
     #[arg(long)]
     pub model: Option<String>,
@@ -177,7 +177,7 @@ pub struct CostArgs {
     /// Price of L2 gas, in fri (10^-18 STRK) per unit [default: the current price on --network,
     /// otherwise the minimum price of the public networks].
     #[arg(long, value_name = "FRI")]
-    pub gas_price: Option<u64>,
+    pub(crate) gas_price: Option<u64>,
     /// Network to query for its gas price and published contracts: mainnet, sepolia, devnet (a
     /// local node) or a chain ID.
     #[arg(long, value_name = "NAME")]
@@ -199,7 +199,7 @@ pub struct PublishArgs {
     /// Address list to add the contracts to once they are published, such as
     /// deploy/starknet/addresses.json.
     #[arg(long, value_name = "FILE")]
-    pub addresses: Option<PathBuf>,
+    pub(crate) addresses: Option<PathBuf>,
     /// Node, account and fee options.
     #[command(flatten)]
     pub pay: PayArgs,
@@ -263,7 +263,7 @@ pub struct KeyArgs {
     /// Proof file.
     #[arg(value_name = "PROOF")]
     pub proof: PathBuf,
-    /// Registered name or folder of the model.
+    /// Registered name or folder of the model, or a known preset or id.
     #[arg(long)]
     pub model: String,
 }

@@ -64,10 +64,10 @@ impl Deployment {
             Felt::from(self.arguments.len()),
         ];
         data.extend_from_slice(&self.arguments);
-        Ok(Step {
-            label: "deploying the contract".to_owned(),
-            calls: vec![Call::new(DEPLOYER, "deployContract", data)?],
-        })
+        Ok(Step::new(
+            "deploying the contract",
+            vec![Call::new(DEPLOYER, "deployContract", data)?],
+        ))
     }
 
     /// Returns whether the contract is already deployed.

@@ -16,7 +16,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 /// Environment variable with the path of the `starknet-devnet` binary.
-pub const PROGRAM: &str = "OBELYSK_DEVNET";
+pub(crate) const PROGRAM: &str = "OBELYSK_DEVNET";
 /// Environment variable that makes tests fail instead of being skipped when the binary is missing.
 pub(crate) const REQUIRED: &str = "REQUIRE_DEVNET";
 /// Class of the predeployed accounts.

@@ -12,6 +12,9 @@ pub const FRI_PER_STRK: u128 = 1_000_000_000_000_000_000;
 /// The network's L2 gas limit per transaction. Declarations, which pay for every felt of their
 /// class, are exempt.
 pub const MAX_L2_GAS: u64 = 1_110_000_000;
+/// The most gas that an account which is charged by Cairo steps was measured to use, in percent of
+/// the gas of an account which is charged by gas.
+pub(crate) const STEPS_GAS_PERCENT: u64 = 154;
 /// Minimum price of L2 gas on every public network, in fri per unit.
 pub const MIN_L2_PRICE: u128 = 8_000_000_000;
 /// Default gas margin, in percent. Actual execution may differ from the simulation by a storage
@@ -95,19 +98,6 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    /// Returns bounds for an estimate, with the default margins for changes before execution. L2
-    /// gas is capped at the network's limit.
-    pub fn around(estimate: &FeeEstimate) -> Self {
-        Bid::default().add_margins(&Self::without_margins(estimate), MAX_L2_GAS)
-    }
-
-    /// Like [`Self::around`], but without the L2 gas cap: a declaration is limited only by the
-    /// account's balance.
-    #[cfg(test)]
-    pub(crate) fn around_declaration(estimate: &FeeEstimate) -> Self {
-        Bid::default().add_margins(&Self::without_margins(estimate), u64::MAX)
-    }
-
     /// Returns the amounts and prices of an estimate, without margins.
     pub(crate) fn without_margins(estimate: &FeeEstimate) -> Self {
         let bound = |amount, price| Bound { amount, price };
@@ -146,7 +136,7 @@ impl Bounds {
     }
 
     /// Returns the worst-case fee in fri, or `None` on overflow.
-    pub fn worst(&self) -> Option<u128> {
+    pub(crate) fn worst(&self) -> Option<u128> {
         [self.l1_gas, self.l1_data_gas, self.l2_gas]
             .iter()
             .try_fold(0_u128, |sum, bound| {
@@ -304,7 +294,8 @@ mod tests {
             l1_data_gas_price: 7,
             overall_fee: 3_000_000_700,
         };
-        let bounds = Bounds::around(&estimate);
+        let used = Bounds::without_margins(&estimate);
+        let bounds = Bid::default().add_margins(&used, MAX_L2_GAS);
         assert_eq!(
             bounds.l2_gas,
             Bound {
@@ -320,7 +311,7 @@ mod tests {
             }
         );
         assert_eq!(
-            Bounds::around_declaration(&estimate).l2_gas,
+            Bid::default().add_margins(&used, u64::MAX).l2_gas,
             Bound {
                 amount: 1_300_000_000,
                 price: 6

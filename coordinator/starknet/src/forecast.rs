@@ -41,7 +41,7 @@ pub struct Parts {
     /// Opened symbols.
     pub leaves: usize,
     /// Merkle paths of the opened symbols.
-    pub paths: usize,
+    pub(crate) paths: usize,
 }
 
 /// The predicted calls of a submission session, with their sizes and gas.
@@ -196,7 +196,7 @@ impl Forecast {
     }
 
     /// Returns the estimated L2 gas of each call.
-    pub fn call_gas(&self) -> &[u64] {
+    pub(crate) fn call_gas(&self) -> &[u64] {
         &self.gas
     }
 

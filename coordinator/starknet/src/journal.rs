@@ -28,7 +28,7 @@ const MAX_HEADER_BYTES: u64 = 1 << 16;
 
 /// The first line of a journal, which identifies its session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Header {
+pub(crate) struct Header {
     /// Version of the journal format.
     pub version: u32,
     /// Chain ID.
@@ -142,14 +142,14 @@ pub struct Record {
     /// The step's attempts, oldest first.
     pub attempts: Vec<(Attempt, AttemptStatus)>,
     /// The successful transaction, if there is one.
-    pub done: Option<LandedTransaction>,
+    pub(crate) done: Option<LandedTransaction>,
     /// The transactions that reverted.
     pub reverted: Vec<LandedTransaction>,
 }
 
 /// An open journal. It holds an exclusive lock on the file.
 #[derive(Debug)]
-pub struct Journal {
+pub(crate) struct Journal {
     path: PathBuf,
     file: File,
     records: Vec<Record>,

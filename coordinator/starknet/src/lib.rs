@@ -29,7 +29,7 @@ pub mod journal;
 mod keystore;
 pub mod model_cost;
 mod network;
-pub mod new_account;
+mod new_account;
 mod number;
 pub mod origin;
 pub mod outside_execution;

@@ -50,7 +50,7 @@ pub struct JobCost {
     /// Their L2 gas.
     pub l2_gas: u64,
     /// Whether each segment has its own opening, which costs more than these figures.
-    pub is_lower_bound: bool,
+    pub(crate) is_lower_bound: bool,
 }
 
 impl JobCost {

@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Returns the address of the account with this public key and class. The public key also serves as
 /// the salt.
 #[must_use]
-pub fn address(public_key: Felt, class: Felt) -> Felt {
+pub(crate) fn address(public_key: Felt, class: Felt) -> Felt {
     contract_address(public_key, class, &[public_key])
 }
 
@@ -32,7 +32,7 @@ pub fn address(public_key: Felt, class: Felt) -> Felt {
 ///
 /// # Errors
 /// Fails if the generated key is not valid for the curve, which the generator rules out.
-pub fn create(class: Felt) -> Result<(Account, Zeroizing<String>), ChainError> {
+pub(crate) fn create(class: Felt) -> Result<(Account, Zeroizing<String>), ChainError> {
     let key = SigningKey::from_random();
     let address = address(key.verifying_key().scalar(), class);
     let account = Account::new(address, &key.secret_scalar())?;
@@ -63,7 +63,7 @@ fn check_address(account: &Account, class: Felt) -> Result<(), ChainError> {
 /// # Errors
 /// Fails if the address does not match the key and class, the class is not declared, or the node is
 /// unreachable.
-pub async fn estimate(
+pub(crate) async fn estimate(
     chain: &Chain,
     account: &Account,
     class: Felt,
@@ -102,7 +102,7 @@ pub async fn estimate(
 /// # Errors
 /// Fails if the address has too little STRK, the fee could exceed the limit in `options`, the node
 /// rejects the transaction, or the outcome is not known yet.
-pub async fn deploy(
+pub(crate) async fn deploy(
     chain: &Chain,
     account: &Account,
     class: Felt,

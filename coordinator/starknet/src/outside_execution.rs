@@ -29,7 +29,7 @@ pub const OVERHEAD: usize = CARRIER_FELTS;
 /// The validity period of a message. Both ends are exclusive, and are block timestamps in seconds
 /// since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Window {
+pub(crate) struct Window {
     /// The message is valid only after this time.
     pub after: u64,
     /// The message is valid only before this time.
@@ -38,7 +38,7 @@ pub struct Window {
 
 /// An outside execution message that has been validated against the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OutsideExecution {
+pub(crate) struct OutsideExecution {
     /// The address that may submit the message.
     pub caller: Felt,
     /// Nonce that ensures that the message is executed at most once.
@@ -52,7 +52,7 @@ pub struct OutsideExecution {
 
 /// The requirements that an offered message must meet.
 #[derive(Clone, Copy, Debug)]
-pub struct ExpectedMessage<'a> {
+pub(crate) struct ExpectedMessage<'a> {
     /// Chain ID.
     pub chain: Felt,
     /// The exact calls, in order.

@@ -44,14 +44,11 @@ pub struct TransactionEntry {
     pub fee: String,
 }
 
-/// Alias of [`TransactionEntry`], kept for compatibility.
-pub type Line = TransactionEntry;
-
 /// The receipt of a completed session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
     /// Version of the receipt format.
-    pub version: u32,
+    pub(crate) version: u32,
     /// Name of the network.
     pub network: String,
     /// The account that sent the transactions.

@@ -28,7 +28,7 @@ pub(crate) const COMPRESSED_VERIFIER: Contract = Contract::new(
 pub const ANSWERS_ADDRESS: &str =
     "0x5d91675d205f0e963b63180cba95982c4381acbf13cfe81eda929f8fc199a10";
 /// That contract (`docs/reference/answers.md`). It relies on the shared `COMPRESSED_VERIFIER`.
-pub const ANSWERS: Contract = Contract::new(
+pub(crate) const ANSWERS: Contract = Contract::new(
     "answers",
     "answers",
     "0x27bb31cfef94019a97d6a3ab0d5393ec002c3fb7f8e9c0cfc2e433a0698130f",
@@ -93,13 +93,13 @@ pub const ACCOUNT: Contract = Contract {
     )
 };
 /// The contracts that `chain publish` sends by default, in the order in which they are published, each after its
-/// [`libraries`].
+/// libraries.
 pub const CONTRACTS: [Contract; 3] = [VERIFIER, RECORDS, ACCOUNT];
 /// L2 gas budgeted for a deployment, which cannot be simulated before its class is declared.
 pub(crate) const DEPLOY_GAS: u64 = 2_000_000;
 
 /// Returns the library classes that a class needs, which are none unless it is a verifier's.
-pub fn libraries(class: Felt) -> &'static [Contract] {
+pub(crate) fn libraries(class: Felt) -> &'static [Contract] {
     if class == VERIFIER.class {
         LIBRARIES
     } else if class == PREVIOUS_VERIFIER {
@@ -175,7 +175,7 @@ impl Contract {
     }
 
     /// Returns the deployment of the shared instance, or `None` if the contract is not shared. Its salt is 0,
-    /// and only [`ANSWERS`] has an argument.
+    /// and only the Answers contract has an argument.
     pub fn deployment(&self) -> Option<Deployment> {
         self.shared.then(|| Deployment {
             class: self.class,

@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of transactions in a session: far more than any proof needs, and far fewer than a
 /// journal can store.
-pub const MAX_STEPS: usize = 1_024;
+pub(crate) const MAX_STEPS: usize = 1_024;
 /// Maximum number of nonces that one run reads for a step while another sender keeps using the account's.
 /// A node that lies about them could have the step executed with each.
 const MAX_SIGNINGS: u32 = 4;
@@ -49,6 +49,20 @@ pub struct Step {
     pub label: String,
     /// The calls, which are executed atomically.
     pub calls: Vec<Call>,
+    /// The L2 gas that a proof's plan expects from an account that is charged by gas. It stands in
+    /// for a simulation that the node cannot run yet.
+    pub(crate) planned_gas: Option<u64>,
+}
+
+impl Step {
+    /// Returns a step without planned gas.
+    pub fn new(label: impl Into<String>, calls: Vec<Call>) -> Self {
+        Self {
+            label: label.into(),
+            calls,
+            planned_gas: None,
+        }
+    }
 }
 
 /// How long a session waits for a node that has stopped answering, unless its own timeout is shorter.

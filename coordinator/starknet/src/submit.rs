@@ -299,10 +299,15 @@ impl Submission {
                 session_calls_with_division(model, &proof, &session, salt, limits, &division)
                     .map_err(not_ready_error)?;
             let batches = calls.transactions_within(limits).map_err(not_ready_error)?;
-            let steps = batches
-                .into_iter()
-                .map(|batch| build_step(contract, batch))
-                .collect::<Result<_, _>>()?;
+            // The oldest encoding has no estimates of gas.
+            let mut gas = calls.gas.iter().copied();
+            let step = |batch: &[ContractCall]| {
+                Ok(Step {
+                    planned_gas: gas.by_ref().take(batch.len()).reduce(u64::saturating_add),
+                    ..build_step(contract, batch)?
+                })
+            };
+            let steps = (batches.into_iter().map(step)).collect::<Result<_, ChainError>>()?;
             Ok((calls, steps))
         };
         // Only sessions with shared trees may use all of a transaction's gas, or patch programs.
@@ -430,10 +435,8 @@ fn build_step(contract: Felt, calls: &[ContractCall]) -> Result<Step, ChainError
             data: contract_call.calldata.clone(),
         })
     };
-    Ok(Step {
-        label,
-        calls: calls.iter().map(call).collect::<Result<_, ChainError>>()?,
-    })
+    let calls = calls.iter().map(call).collect::<Result<_, ChainError>>()?;
+    Ok(Step::new(label, calls))
 }
 
 fn not_ready_error(reason: impl std::fmt::Display) -> ChainError {

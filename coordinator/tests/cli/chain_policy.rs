@@ -1,7 +1,7 @@
 //! Tests what the chain's commands tell those who rely on a verdict, and how `submit` meets fees and other senders.
 
 use crate::compressing::{
-    SAMPLING, assert_fails, cache_wrap, machine_with_key, publish, start_chain, stored,
+    PROVE, SAMPLING, assert_fails, cache_wrap, machine_with_key, publish, start_chain, stored,
 };
 use crate::seeds::golden_path;
 use crate::toy::TestHome;
@@ -116,9 +116,14 @@ fn submit_checks_its_limit_before_the_wrap_and_follows_the_price_and_the_nonce()
 
     // A verified claim needs neither a wrap nor a fee.
     std::fs::remove_dir_all(machine.home.path("home/cache/wraps")).unwrap();
-    let repeated = machine.run(&submit("0.01", &node));
     let names = machine.run("chain key small.obk --model grouped");
-    assert_eq!(repeated["claim"], names["claim"]);
+    machine.run(PROVE);
+    for limit in ["0.01", "100"] {
+        let line = submit(limit, &node);
+        for line in [line.replace("small.obk", "p.obk"), line] {
+            assert_eq!(machine.run(&line)["claim"], names["claim"]);
+        }
+    }
     assert_eq!(chain.transactions_sent(), before + 3);
     assert!(!machine.home.path("home/cache/wraps").exists());
 }

@@ -20,10 +20,14 @@ fn id_of(preset: &str, release: &str) -> &'static str {
     found.unwrap().model_id
 }
 
-/// Verifies `p.obk` with a hub that has no models.
 fn verify(home: &TestHome, options: &[&str]) -> RunOutput {
+    run_without_hub(home, &[&["verify", "p.obk", "--model"], options].concat())
+}
+
+/// Runs a command with a hub that has no models.
+fn run_without_hub(home: &TestHome, args: &[&str]) -> RunOutput {
     let hub = MockServer::start(|_| Response::new(404, ""));
-    home.command(&[&["verify", "p.obk", "--json", "--model"], options].concat())
+    home.command(&[args, &["--json"]].concat())
         .env("HF_ENDPOINT", hub.url())
         .env("HF_HUB_CACHE", home.path("hub"))
         .output()
@@ -160,16 +164,9 @@ fn pocket_samples_and_verifies_beside_its_int8_form() {
 #[test]
 fn a_long_text_of_smollm2_has_a_cost_on_chain_and_too_much_noise_has_no_key() {
     let home = new_machine();
-    // This rejects the proof of another model, but unpacks the registration.
-    let id = id_of("smollm2", "0.2.0");
-    verify(&home, &["smollm2", "--model-id", id]).expect(1);
-    let model = home
-        .path(&format!("home/cache/known/{id}/smollm2"))
-        .display()
-        .to_string();
     let chain = |line: &str| {
-        let words = ["chain"].into_iter().chain(line.split(' '));
-        home.run(&Vec::from_iter(words.chain(["--json", "--model", &model])))
+        let line = format!("chain {line} --model smollm2");
+        run_without_hub(&home, &Vec::from_iter(line.split(' ')))
     };
     let cost = chain("cost --prompt-tokens 2000 --max-tokens 40")
         .expect(0)
@@ -179,4 +176,31 @@ fn a_long_text_of_smollm2_has_a_cost_on_chain_and_too_much_noise_has_no_key() {
     let noisy = "key --prompt-tokens 9 --completion-tokens 683 --temperature 0.7 --seed 7";
     let refusal = chain(noisy).expect(2);
     assert!((refusal.stdout + &refusal.stderr).contains("vocabulary allows 682"));
+}
+
+#[test]
+fn the_commands_for_starknet_find_a_known_model_without_registering_it() {
+    let home = new_machine();
+    let run = |line: &str| run_without_hub(&home, &Vec::from_iter(line.split(' ')));
+    let id = id_of("smollm2", "0.2.0");
+    let lists = include_str!("../../../configs/known/key_lists.txt");
+    let published = lists.lines().find(|line| line.starts_with(id)).unwrap();
+    for model in ["smollm2", id] {
+        let report = run(&format!("chain key --model {model}")).expect(0).json();
+        assert_eq!(report["model_id"], id);
+        assert_eq!(report["key"].as_str(), published.split(' ').nth(1));
+    }
+    // The model is opened, and so the proof of another one is rejected.
+    for command in ["chain key", "submit --calldata calls.json"] {
+        let rejected = run(&format!("{command} p.obk --model smollm2")).expect(1);
+        assert!(rejected.stderr.contains(id), "{}", rejected.stderr);
+    }
+    // With this hub the tokenizer is missing, which a template needs.
+    let template = run("chain template --model smollm2 --prompt {text}").expect(2);
+    assert!(
+        template.stderr.contains("the tokenizer of smollm2"),
+        "{}",
+        template.stderr
+    );
+    assert!(!home.path("home/models").exists());
 }

@@ -98,6 +98,7 @@ mod served_chains;
 mod served_compressed;
 mod shared_state;
 mod signals;
+mod single_call;
 mod stand_in;
 mod strict;
 mod structured;

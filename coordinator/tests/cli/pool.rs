@@ -119,5 +119,17 @@ fn the_shell_pipelines_spellings_work() {
         "{}",
         status.stderr
     );
+    // Each command parses its own options, and then refuses the network.
+    for command in [
+        "deposit --asset STRK --amount 1",
+        "transfer --asset STRK --amount 1 --to obk1",
+        "withdraw --asset STRK --amount 1 --to 0x1",
+        "scan --from-start",
+    ] {
+        let line = format!("{command} --network mainnet --rpc none");
+        let refusal = run(&line, 2).stderr;
+        assert!(refusal.contains("no outsider has reviewed"), "{refusal}");
+        assert_eq!(refusal, run(&format!("pool {line}"), 2).stderr);
+    }
     assert!(!run("--help", 0).stdout.contains("pool-status"));
 }

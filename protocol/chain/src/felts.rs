@@ -23,7 +23,7 @@ pub const SYMBOLS: Packing = Packing {
     bound: P as u64,
 };
 /// Packing of a program's 16-bit words: 15 per felt.
-pub const WORDS: Packing = Packing {
+pub(crate) const WORDS: Packing = Packing {
     bits: 16,
     per_felt: 15,
     bound: 1 << 16,
@@ -177,7 +177,7 @@ impl<'a> Felts<'a> {
     /// # Errors
     /// [`ReadError::NotCanonical`], or as [`Self::take`]. Memory is allocated only after the felts
     /// are known to be present.
-    pub fn numbers(&mut self, packing: Packing, n: usize) -> Result<Vec<u64>, ReadError> {
+    pub(crate) fn numbers(&mut self, packing: Packing, n: usize) -> Result<Vec<u64>, ReadError> {
         let first = self.position;
         let felts = self.take(packing.felts(n))?;
         let mut out = Vec::with_capacity(n);
@@ -196,7 +196,7 @@ impl<'a> Felts<'a> {
     ///
     /// # Errors
     /// As [`Self::numbers`].
-    pub fn symbols(&mut self, n: usize) -> Result<Vec<M31>, ReadError> {
+    pub(crate) fn symbols(&mut self, n: usize) -> Result<Vec<M31>, ReadError> {
         Ok(self
             .numbers(SYMBOLS, n)?
             .into_iter()
@@ -208,7 +208,7 @@ impl<'a> Felts<'a> {
     ///
     /// # Errors
     /// As [`Self::numbers`].
-    pub fn extension(&mut self, n: usize) -> Result<Vec<QM31>, ReadError> {
+    pub(crate) fn extension(&mut self, n: usize) -> Result<Vec<QM31>, ReadError> {
         let coordinates = self.symbols(n.saturating_mul(4))?;
         Ok(coordinates
             .as_chunks::<4>()
@@ -221,7 +221,7 @@ impl<'a> Felts<'a> {
     /// Reads one number below 2^64 that has a felt to itself.
     ///
     /// # Errors
-    /// As [`Self::numbers`].
+    /// [`ReadError::NotCanonical`], or as [`Self::take`].
     pub fn number(&mut self) -> Result<u64, ReadError> {
         Ok(self
             .numbers(NONCES, 1)?

@@ -14,13 +14,14 @@ mod queries;
 mod whole_proof;
 
 pub use error::{ProgramError, ReadError};
-pub use felts::{Felts, HALVES, NONCES, Packing, SYMBOLS, WORDS, put_extension};
+pub use felts::{Felts, HALVES, NONCES, Packing, SYMBOLS, put_extension};
 pub use queries::query_arguments;
 pub use starknet_types_core::felt::Felt;
+pub(crate) use whole_proof::interpret;
 pub use whole_proof::parts::Division;
 pub use whole_proof::probe::{Shape, approximate_programs, programs};
 pub use whole_proof::program::Program;
 pub use whole_proof::session::{
     OpeningTrace, SegmentTrace, Session, SessionError, parse, session, session_with,
 };
-pub use whole_proof::{cost, interpret, joint, lists, program};
+pub use whole_proof::{cost, joint, lists, program};

@@ -132,10 +132,7 @@ impl<'a> Operator<'a> {
         calls: Vec<Call>,
     ) -> Result<Report, PoolError> {
         let fee = self.args.pay.fee;
-        let step = Step {
-            label: "the transaction".to_owned(),
-            calls,
-        };
+        let step = Step::new("the transaction", calls);
         if step.calls.is_empty() {
             return Ok(completion_report(
                 &self.pool.chain,

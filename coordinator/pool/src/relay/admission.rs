@@ -135,10 +135,7 @@ impl Admission {
             .pool
             .call("spend", calldata)
             .map_err(|error| Refusal::Call(Box::new(error)))?;
-        let step = Step {
-            label: "the spend".to_owned(),
-            calls: vec![call],
-        };
+        let step = Step::new("the spend", vec![call]);
         let already_signed = self.sender.began(&step.calls);
         let mut watcher = self.watcher.clone().lock_owned().await;
         // This runs as a separate task, so that a disconnecting client cannot cancel a chain read.

@@ -128,10 +128,7 @@ pub fn call(contract: Felt, name: &str, data: Vec<Felt>) -> Call {
 }
 
 fn step(calls: Vec<Call>) -> Step {
-    Step {
-        label: "the test's transaction".to_owned(),
-        calls,
-    }
+    Step::new("the test's transaction", calls)
 }
 
 /// Returns the path of a folder in the repository.

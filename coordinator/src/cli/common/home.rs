@@ -7,6 +7,7 @@ use obelysk_runtime::cluster::remote::{self, ClusterClient};
 use obelysk_runtime::host::Host;
 pub(crate) use obelysk_runtime::models::home::name_of;
 use obelysk_runtime::models::home::{self, HomeFolder};
+use obelysk_runtime::models::known;
 use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_sdk::{Error, Model};
 use std::borrow::Cow;
@@ -54,6 +55,15 @@ impl Home {
     /// registers presets and `hf:` names on first use.
     pub(crate) fn open(&self, model: &str) -> Result<ModelFolder, Failure> {
         self.0.open(model).map_err(|error| self.explain(error))
+    }
+
+    /// Like [`Self::open`], for a command that needs no weights, which also finds a known model by
+    /// its preset or its id.
+    pub(crate) fn open_or_known(&self, out: &Out, model: &str) -> Result<ModelFolder, Failure> {
+        match known::find(self, model, None) {
+            Some(known) => Ok(known.open(out, self)?),
+            None => self.open(model),
+        }
     }
 
     /// Like [`Self::open`], but also finds the models that the cluster `remote` publishes.

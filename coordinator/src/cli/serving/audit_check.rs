@@ -15,7 +15,6 @@ use obelysk_endpoint::audit::{
     render_rejection,
 };
 use obelysk_endpoint::checkpoint::Checkpoint;
-use obelysk_runtime::models::known;
 use obelysk_sdk::WarningCode;
 use std::path::Path;
 
@@ -24,10 +23,7 @@ const MAX_REPORT_BYTES: u64 = 4 << 30;
 
 /// Runs `audit check`.
 pub(crate) fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
-    let models = open_models(&args.model, |name| match known::find(home, name, None) {
-        Some(known) => Ok(known.open(out, home)?),
-        None => home.open(name),
-    })?;
+    let models = open_models(&args.model, |name| home.open_or_known(out, name))?;
     let registered: Vec<_> = models.iter().map(|model| &model.registered).collect();
     let scope = if args.randomness.is_some() {
         Scope::Auditor

@@ -55,7 +55,7 @@ fn key(out: &Out, home: &Home, query: &KeyQuery) -> Result<Report, Failure> {
         let (names, terms) = names_of_proof(out, home, &KeyArgs { proof, model }, policy)?;
         return Ok(terms.qualify(out, command::key_report(&names)));
     }
-    let folder = home.open(&query.model)?;
+    let folder = home.open_or_known(out, &query.model)?;
     let Some(prompt) = query.prompt_tokens else {
         return super::model_key::report(out, home, &folder, &query.list, policy);
     };
@@ -82,7 +82,7 @@ fn names_of_proof(
     about: &KeyArgs,
     policy: &PolicyArgs,
 ) -> Result<(ChainModel, Terms), Failure> {
-    let (model, proof) = load_model_and_proof(home, about)?;
+    let (model, proof) = load_model_and_proof(out, home, about)?;
     let admit = || policy.admit_proof(out, home, &model, &proof);
     if is_compressible(&model.registered) {
         let statement = compressed::read_statement(out, &model, &proof)?;
@@ -119,10 +119,10 @@ fn wait(
 fn run_with_inputs(out: &Out, home: &Home, chain: &ChainCommand) -> Result<(), Failure> {
     let _secrets = load_secrets(chain.secrets())?;
     let loaded = match chain.model_without_proof() {
-        Some(model) => Some((home.open(model)?, Vec::new())),
+        Some(model) => Some((home.open_or_known(out, model)?, Vec::new())),
         None => chain
             .proof_args()
-            .map(|proof_args| load_model_and_proof(home, proof_args))
+            .map(|proof_args| load_model_and_proof(out, home, proof_args))
             .transpose()?,
     };
     let is_compressed =
@@ -148,7 +148,7 @@ pub(crate) fn submit(
     SubmitInvocation { args, calldata }: &SubmitInvocation,
 ) -> Result<(), Failure> {
     let _secrets = load_secrets(args.pay.node.secrets.as_deref())?;
-    let (model, proof) = load_model_and_proof(home, &args.about)?;
+    let (model, proof) = load_model_and_proof(out, home, &args.about)?;
     // The warnings about the model apply to on-chain verification too, so print them before any fee
     // is paid.
     let warnings = verify::model_warnings(home, &model);
@@ -258,10 +258,11 @@ fn prompt_secret(question: &str) -> Option<String> {
 }
 
 fn load_model_and_proof(
+    out: &Out,
     home: &Home,
     args: &KeyArgs,
 ) -> Result<(obelysk_runtime::models::model_folder::ModelFolder, Vec<u8>), Failure> {
-    let model = home.open(&args.model)?;
+    let model = home.open_or_known(out, &args.model)?;
     let proof = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
     refuse_continued(&proof)?;
     Ok((verify::model_of_proof(&model, &proof), proof))

@@ -38,7 +38,7 @@ pub(crate) struct KeyQuery {
     /// Proof file.
     #[arg(value_name = "PROOF")]
     pub proof: Option<PathBuf>,
-    /// Registered name or folder of the model.
+    /// Registered name or folder of the model, or a known preset or id.
     #[arg(long)]
     pub model: String,
     /// Instead of a proof: the exact number of tokens in the prompt, or in an encoder's text.

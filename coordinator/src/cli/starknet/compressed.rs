@@ -99,14 +99,26 @@ pub(crate) fn submit(
     let checks = TERMINAL.scope(command::check_compressed(args, home.root()));
     let account = runtime.block_on(checks).map_err(failed)?;
     // With its wrap at hand, a submission may be partly paid, and its session makes the exact checks at once.
-    if !compression::is_wrapped(home, proof)
-        && let Err(error) =
-            runtime.block_on(TERMINAL.scope(command::check_funds(args, &account, gas)))
-    {
-        // A claim that is verified already costs nothing.
-        let names = key_and_claim(out, home, model, &statement)?;
-        let known = runtime.block_on(command::report_if_verified(args, &names));
-        return known.map_err(failed)?.ok_or_else(|| failed(error));
+    if !compression::is_wrapped(home, proof) {
+        let funds = runtime.block_on(TERMINAL.scope(command::check_funds(args, &account, gas)));
+        // A claim that is verified already needs no wrap and costs nothing, but the contract finds it only by its
+        // key. Deriving that is wasted work if compressing will follow, which gives the key too.
+        let key = if funds.is_err() || is_compressed(proof) {
+            compression::key(out, Some(home), &model.registered, &statement).map(Some)
+        } else {
+            compression::cached_key(Some(home), &model.registered, &statement)
+        };
+        // A dry run goes on to its estimate, as it does with a cached wrap.
+        if let Some(key) = key.map_err(|error| failure(out, error))?
+            && !args.pay.fee.dry_run
+        {
+            let names = ChainModel::compressed(&statement, key);
+            let verified = runtime.block_on(command::report_if_verified(args, &names));
+            if let Some(report) = verified.map_err(failed)? {
+                return Ok(report);
+            }
+        }
+        funds.map_err(failed)?;
     }
     let contract = resolve_verifier(args.contract);
     out.note(&format!("the verifier is at {contract:#x}"));

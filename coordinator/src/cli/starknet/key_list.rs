@@ -55,6 +55,12 @@ impl KeyListArgs {
     }
 }
 
+/// Opens a model for its key list. Only a preset or `hf:` name without a known id is downloaded and
+/// registered.
+pub(super) fn open_model(out: &Out, home: &Home, model: &str) -> Result<Model, Failure> {
+    register::with_advice(home, model, || home.sdk(out).open_for_verifying(model))
+}
+
 /// Returns the list if it is this model's.
 pub(crate) fn require_model(list: KeyList, model: &Model) -> Result<KeyList, Failure> {
     if list.model_id() == model.id() {
@@ -75,7 +81,7 @@ pub(crate) fn register(out: &Out, home: &Home, args: &RegisterListArgs) -> Resul
     let sender =
         (runtime.block_on(TERMINAL.scope(args.pay.sender(home.root())))).map_err(failed)?;
     (runtime.block_on(answers::verifier(&sender.chain, args.answers))).map_err(failed)?;
-    let list = (args.list).find(out, &register::open_model(out, home, &args.model)?)?;
+    let list = (args.list).find(out, &open_model(out, home, &args.model)?)?;
     let sending = answers::register_list(&sender, args.pay.fee, args.answers, &list);
     runtime.block_on(TERMINAL.attach(sending)).map_err(failed)
 }

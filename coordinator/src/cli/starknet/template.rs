@@ -1,13 +1,12 @@
 //! Implements `chain template`, which turns a prompt with slots into the token ids from which a contract builds its
 //! questions (`docs/reference/answers.md`, "Templates").
 
-use super::key_list::KeyListArgs;
+use super::key_list::{KeyListArgs, open_model};
 use super::policy::PolicyArgs;
 use crate::cli::args::ChatArgs;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
-use crate::cli::model::register;
 use crate::cli::proving::strict::StrictArgs;
 use crate::cli::proving::tokenize::is_ordinary;
 use clap::Args;
@@ -100,7 +99,7 @@ fn is_number(slot: &str) -> bool {
 
 /// Runs `chain template`.
 pub(crate) fn report(out: &Out, home: &Home, args: &TemplateArgs) -> Result<Report, Failure> {
-    let model = register::open_model(out, home, &args.model)?;
+    let model = open_model(out, home, &args.model)?;
     if !model.is_decoder() {
         return Err(Failure::input(
             "this model is an encoder, and answers no questions",

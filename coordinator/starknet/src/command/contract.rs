@@ -82,10 +82,7 @@ impl Function<'_> {
 
     /// Runs the function in a transaction, or in a dry run only estimates that.
     pub async fn invoke(&self, sender: &Sender, fee: FeeArgs) -> Result<Report, ChainError> {
-        let step = Step {
-            label: self.name.to_owned(),
-            calls: vec![self.to_call()?],
-        };
+        let step = Step::new(self.name.to_owned(), vec![self.to_call()?]);
         let subject = format!("`{}` of contract {:#x}", self.name, self.contract);
         let details = json!({ "contract": self.contract, "function": self.name });
         let report = if fee.dry_run {

@@ -5,7 +5,9 @@
 use super::{CostArgs, NodeArgs, Report};
 use crate::ChainError;
 use crate::chain::Chain;
-use crate::fee::{Bid, Bound, Bounds, MAX_L2_GAS, MIN_L2_PRICE, strk, strk_rounded_up};
+use crate::fee::{
+    Bid, Bound, Bounds, MAX_L2_GAS, MIN_L2_PRICE, STEPS_GAS_PERCENT, strk, strk_rounded_up,
+};
 use crate::forecast::{Forecast, Parts};
 use crate::release::{COMPRESSED_CONTRACTS, CONTRACTS, Contract, DEPLOY_GAS, with_libraries};
 use crate::submit::compressed;
@@ -18,9 +20,6 @@ use obelysk_protocol::verifier::registered::Registered;
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 
-/// The most gas that an account which is charged by Cairo steps was measured to use, in percent of
-/// the gas of an account which is charged by gas.
-const STEPS_GAS_PERCENT: u64 = 154;
 /// The gas for which a submission's balance is planned, in percent of the forecast. `submit` enforces
 /// the balance on the node's simulation, which can exceed the forecast.
 const PLANNED_GAS_PERCENT: u64 = 110;

@@ -67,10 +67,7 @@ pub async fn record(args: &RecordArgs, home: &Path) -> Result<Report, ChainError
     abi.require(ENTRY_POINT, &[ARGUMENT_TYPE])?;
     origin::check_for_account(&chain, args.contract, Role::Records, &account, home).await?;
     let calls = vec![Call::new(args.contract, ENTRY_POINT, halves.to_vec())?];
-    let steps = [Step {
-        label: "recording the file".to_owned(),
-        calls,
-    }];
+    let steps = [Step::new("recording the file", calls)];
     let journal = journal_path(
         home,
         "record",

@@ -4,11 +4,11 @@
 //!
 //! A node discards the state after a simulation, and each step depends on the state that earlier
 //! steps leave. So if a session does not fit in one request, only its next batch of steps can be
-//! simulated. The cost of later steps is projected from their calldata length.
+//! simulated. The cost of later steps is projected from their plan, or else from their calldata length.
 
 use super::{MAX_SIGNINGS, Step};
 use crate::chain::{Chain, STRK};
-use crate::fee::{Bid, Bound, Bounds, MAX_L2_GAS, strk, strk_rounded_up};
+use crate::fee::{Bid, Bound, Bounds, MAX_L2_GAS, STEPS_GAS_PERCENT, strk, strk_rounded_up};
 use crate::forecast::TREE_FELT_GAS;
 use crate::rpc::code;
 use crate::terminal::note;
@@ -147,7 +147,7 @@ pub(crate) fn total_fees(estimates: &[Estimate]) -> TotalFees {
 /// transaction.
 ///
 /// Simulates as many steps as the node accepts in one request, and at least one. The gas of the
-/// others is projected from their calldata length.
+/// others is projected.
 ///
 /// # Errors
 /// Fails if a transaction exceeds the calldata or gas limit or would revert (`WouldRevert`), if the
@@ -198,7 +198,15 @@ pub async fn estimate(
             result => break result?,
         }
     };
-    build_estimates(steps, &fees, account.bid())
+    let mut later_steps = steps.iter().skip(fees.len());
+    let is_charged_by_steps = later_steps.any(|step| step.planned_gas.is_some())
+        && chain.is_charged_by_steps(account.address()).await?;
+    let planned_percent = if is_charged_by_steps {
+        STEPS_GAS_PERCENT
+    } else {
+        100
+    };
+    build_estimates(steps, &fees, account.bid(), planned_percent)
 }
 
 /// Signs, for simulation, the leading steps that fit in one request. Checks the calldata length of
@@ -230,12 +238,13 @@ async fn sign_first_batch(
     Ok(signed)
 }
 
-/// Builds each step's estimate from its simulated fee. Steps beyond the end of `fees` are projected
-/// from their calldata length.
+/// Builds each step's estimate from its simulated fee. Steps beyond the end of `fees` get
+/// `planned_percent` percent of their planned gas, or without any, a projection from their calldata length.
 fn build_estimates(
     steps: &[Step],
     fees: &[FeeEstimate],
     bid: Bid,
+    planned_percent: u64,
 ) -> Result<Vec<Estimate>, ChainError> {
     // `open_trees` calls end a proof's session and use a fifth of the gas per felt of the earlier
     // calls, so they are projected separately.
@@ -264,8 +273,11 @@ fn build_estimates(
                 .sum();
             // Those calls cost `TREE_FELT_GAS` per felt, and the rest the average of the simulated
             // steps.
-            let projected_gas = TREE_FELT_GAS * tree_felts as u64
+            let gas_by_length = TREE_FELT_GAS * tree_felts as u64
                 + simulated_gas.div_ceil(simulated_felts) * (step_felts - tree_felts) as u64;
+            let projected_gas = step
+                .planned_gas
+                .map_or(gas_by_length, |gas| gas / 100 * planned_percent);
             estimates.push(previous.projected(&step.label, step_felts, projected_gas, bid));
         }
     }

@@ -85,7 +85,7 @@ fn refund_to(landed: &LandedTransaction, account: Felt) -> u128 {
 impl Session<'_> {
     /// Checks that the step still fits in a transaction once the paymaster's overhead is added.
     pub(super) fn check_fits_with_paymaster(&self, step: usize) -> Result<(), ChainError> {
-        let Step { label, calls } = &self.steps[step];
+        let Step { label, calls, .. } = &self.steps[step];
         match check_felts(label, encode(calls).len() + OVERHEAD) {
             Err(ChainError::TooManyFelts {
                 label,

@@ -27,6 +27,9 @@ const MAX_WORDS: usize = 3200;
 const BASE_GAS: u64 = 525_000_000;
 /// The L2 gas for each word of the statement.
 const WORD_GAS: u64 = 97_500;
+/// The L2 gas for each felt of the second and the third transaction, rounded up from a local node's. The third opens
+/// the fold layers, which cost more.
+const QUERY_FELT_GAS: [u64; 2] = [37_000, 60_000];
 
 /// The most tokens of a prompt and its answer that fit with any choices. The context has 14 words, and the output two
 /// for its format and for each choice.
@@ -107,7 +110,12 @@ impl Submission {
         let calls = contract_calls(proof, [salt, model.key, model.claim])?;
         let batches = split_within(&calls, MAX_CARRIED).map_err(not_ready_error)?;
         let step = |batch| build_step(contract, batch);
-        let steps: Vec<_> = batches.into_iter().map(step).collect::<Result<_, _>>()?;
+        let mut steps: Vec<_> = batches.into_iter().map(step).collect::<Result<_, _>>()?;
+        // Any node can simulate the first transaction, and the others only have queries.
+        for (step, felt_gas) in steps.iter_mut().skip(1).zip(QUERY_FELT_GAS) {
+            let felts: usize = step.calls.iter().map(|call| call.data.len()).sum();
+            step.planned_gas = Some(felt_gas * felts as u64);
+        }
         let tag = Felt::from_bytes_be_slice(b"obelysk session");
         Ok(Self {
             session: poseidon_hash_many(&[tag, opener, salt, model.key, model.claim]),

@@ -76,10 +76,7 @@ impl OutsideMessage {
         data.extend(signature);
         let call =
             Call::new(fixture.account.address(), "execute_from_outside_v2", data).expect("ASCII");
-        Step {
-            label: "outside".to_owned(),
-            calls: vec![call],
-        }
+        Step::new("outside", vec![call])
     }
 
     fn signed_step(&self, fixture: &Fixture) -> Step {
@@ -290,10 +287,10 @@ async fn account_validates_signatures_and_reports_its_interfaces() {
     let payer = fixture.node.account(1).await.expect("an account");
     let open = Call::new(deployment().address(), "open", vec![Felt::ONE]).expect("ASCII");
     let inner = vec![Felt::ONE, open.to, open.selector, Felt::ONE, Felt::ONE];
-    let step = Step {
-        label: "inner".to_owned(),
-        calls: vec![Call::new(address, "__execute__", inner).expect("ASCII")],
-    };
+    let step = Step::new(
+        "inner",
+        vec![Call::new(address, "__execute__", inner).expect("ASCII")],
+    );
     let error = estimate(fixture.chain(), &payer, &[step])
         .await
         .expect_err("not called by the protocol");

@@ -4,6 +4,7 @@
 use crate::fixture::VerifierFixture;
 use crate::int16::{assert_rejected, calls_to, list_range, single_step, tampered_call};
 use crate::joint::golden_folder;
+use crate::proxy::Proxy;
 use obelysk_chain::{HALVES, NONCES};
 use obelysk_gates::circuit::{GateCircuit, words_of};
 use obelysk_gates::compressed::{CompressedProof, WRAP_KEY, WrappedProof};
@@ -12,6 +13,7 @@ use obelysk_protocol::field::ONE;
 use obelysk_protocol::transcript::{Blake2s, Poseidon252, domain};
 use obelysk_protocol::verifier::{logup, sumcheck};
 use obelysk_starknet::Felt;
+use obelysk_starknet::chain::{Chain, Network};
 use obelysk_starknet::fee::MAX_L2_GAS;
 use obelysk_starknet::session::estimate;
 use obelysk_starknet::submit::Submission;
@@ -227,6 +229,9 @@ async fn one_contract_takes_each_model_in_three_transactions_for_the_estimated_g
         "3,000 words: {gas} instead of {forecast}"
     );
 
+    let proxy = Proxy::new(verifier.node.url()).await;
+    proxy.intercept(|body| (body.len() > 500_000).then_some("413 Payload Too Large"));
+    let limited = Chain::connect(&proxy.url, &Network::LOCAL).await.unwrap();
     for name in ["classifier", "grouped"] {
         let proof = stored(name);
         let steps = submission(verifier, &proof).steps;
@@ -239,6 +244,15 @@ async fn one_contract_takes_each_model_in_three_transactions_for_the_estimated_g
         assert!(
             gas.abs_diff(forecast) * 20 < gas,
             "{name}: {gas} instead of {forecast}"
+        );
+
+        // This node takes one transaction in a request, so the gas of the other two is projected.
+        let projected = estimate(&limited, &verifier.account, &steps).await.unwrap();
+        assert!(!projected[1].rehearsed);
+        let projected: u64 = projected.iter().map(|step| step.l2_gas).sum();
+        assert!(
+            (gas..gas + gas / 20).contains(&projected),
+            "{name}: {projected} projected for {gas}"
         );
     }
 }

@@ -431,10 +431,10 @@ async fn a_step_is_signed_again_if_another_transaction_used_its_nonce() {
     .run()
     .await;
     assert!(first_result.is_err());
-    let foreign_steps = [Step {
-        label: "foreign".to_owned(),
-        calls: vec![Call::new(fixture.contract, "open", vec![Felt::THREE]).expect("ASCII")],
-    }];
+    let foreign_steps = [Step::new(
+        "foreign",
+        vec![Call::new(fixture.contract, "open", vec![Felt::THREE]).expect("ASCII")],
+    )];
     let journal = fixture.folder.path().join("foreign.journal");
     Session::open(
         fixture.chain(),

@@ -235,11 +235,14 @@ pub async fn executed_calls(chain: &Chain, contract: Felt) -> u64 {
 
 /// Returns the test session: `open`, three `step` calls and `close`.
 pub fn steps(contract: Felt) -> Vec<Step> {
-    let step = |label: String, name: &str, data: Vec<u64>| Step {
-        label,
-        calls: vec![
-            Call::new(contract, name, data.into_iter().map(Felt::from).collect()).expect("ASCII"),
-        ],
+    let step = |label: String, name: &str, data: Vec<u64>| {
+        Step::new(
+            label,
+            vec![
+                Call::new(contract, name, data.into_iter().map(Felt::from).collect())
+                    .expect("ASCII"),
+            ],
+        )
     };
     let mut steps = vec![step("open".to_owned(), "open", vec![3])];
     // Each `step` takes its index and a length-prefixed array of two numbers.

@@ -5,7 +5,6 @@
 //! values by their hash, and separate `evaluate` calls evaluate those lists at the proof's points.
 
 use crate::fixture::VerifierFixture;
-use crate::single_call::check_single_call;
 use crate::verdicts::assert_verdicts_agree;
 use obelysk_starknet::session::{Step, estimate};
 use obelysk_starknet::submit::Submission;
@@ -32,10 +31,7 @@ pub fn calls_to(submission: &Submission, entry: &str) -> Vec<Call> {
 }
 
 pub fn single_step(calls: &[Call]) -> [Step; 1] {
-    [Step {
-        label: "calls".to_owned(),
-        calls: calls.to_vec(),
-    }]
+    [Step::new("calls", calls.to_vec())]
 }
 
 /// Returns the calldata range of a list whose length prefix is at `index`.
@@ -215,7 +211,6 @@ async fn one_witness_circuits_are_verified_by_the_contract() {
     };
     let honest_submission = verifier.submission(Felt::ZERO);
     verifier.register(&honest_submission).await;
-    check_single_call(&verifier).await;
     assert_verdicts_agree(&verifier, &honest_submission, 2).await;
 }
 

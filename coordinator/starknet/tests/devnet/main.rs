@@ -18,7 +18,6 @@ mod proxy;
 mod recompile;
 mod rejections;
 mod sessions;
-mod single_call;
 mod split_trees;
 mod submit;
 mod verdicts;

@@ -73,10 +73,10 @@ async fn deploy_class(cli: &CliFixture, account_index: usize, class: Felt) -> Fe
 
 /// Sends a call and returns the data of its first event.
 async fn send_call(cli: &CliFixture, to: Felt, name: &str, data: Vec<Felt>) -> Vec<Felt> {
-    let steps = [Step {
-        label: name.to_owned(),
-        calls: vec![Call::new(to, name, data).expect("ASCII")],
-    }];
+    let steps = [Step::new(
+        name.to_owned(),
+        vec![Call::new(to, name, data).expect("ASCII")],
+    )];
     let account = cli.node.account(1).await.expect("an account");
     let journal = cli.folder.path().join(name);
     run(cli.node.chain(), &account, &steps, test_options(), &journal)

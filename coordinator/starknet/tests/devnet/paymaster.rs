@@ -215,10 +215,7 @@ impl MockPaymaster {
             data,
         )
         .expect("ASCII");
-        let steps = [Step {
-            label: "carried".to_owned(),
-            calls: vec![call],
-        }];
+        let steps = [Step::new("carried", vec![call])];
         let journal = self.folder.join(delivery_count.to_string());
         let mut session = Session::open(&self.chain, &self.payer, &steps, test_options(), &journal)
             .expect("opens");

@@ -192,10 +192,7 @@ async fn operation_costs_match_the_documentation() {
     let mut missing_rows = Vec::new();
     for (name, entry, arguments, counts) in OPERATIONS {
         let call = |n: usize| Call::new(deployment.address(), entry, arguments(n)).expect("ASCII");
-        let steps = counts.map(|n| Step {
-            label: format!("{name}, {n} times"),
-            calls: vec![call(n)],
-        });
+        let steps = counts.map(|n| Step::new(format!("{name}, {n} times"), vec![call(n)]));
         let mut gas = Vec::new();
         for step in &steps {
             gas.push(

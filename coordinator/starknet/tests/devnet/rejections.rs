@@ -41,10 +41,10 @@ const AMPLE_BOUNDS: Bounds = Bounds {
 fn steps_with_revert(fixture: &Fixture) -> Vec<Step> {
     let mut steps = fixture.steps();
     let reason = Felt::from_hex_unchecked("0x6e6f742074686973206f6e65");
-    steps[1] = Step {
-        label: "a bad one".to_owned(),
-        calls: vec![Call::new(fixture.contract, "refuse", vec![reason]).expect("ASCII")],
-    };
+    steps[1] = Step::new(
+        "a bad one",
+        vec![Call::new(fixture.contract, "refuse", vec![reason]).expect("ASCII")],
+    );
     steps
 }
 
@@ -245,10 +245,10 @@ async fn calldata_above_the_network_limit_is_rejected() {
         let mut data = vec![Felt::ZERO, Felt::from(n)];
         data.resize(n + 2, Felt::ONE);
         let mut steps = fixture.steps();
-        steps[1] = Step {
-            label: "a long one".to_owned(),
-            calls: vec![Call::new(fixture.contract, "step", data).expect("ASCII")],
-        };
+        steps[1] = Step::new(
+            "a long one",
+            vec![Call::new(fixture.contract, "step", data).expect("ASCII")],
+        );
         steps
     };
     let nonce_before = fixture.nonce().await;

@@ -295,10 +295,7 @@ async fn ten_maximum_size_transactions_are_simulated_and_sent() {
         let mut data = vec![Felt::from(index), Felt::from(4_994)];
         data.resize(4_996, large_felt - Felt::from(index));
         let call = Call::new(fixture.contract, "step", data).expect("ASCII");
-        steps.push(Step {
-            label: format!("step {index}"),
-            calls: vec![call],
-        });
+        steps.push(Step::new(format!("step {index}"), vec![call]));
     }
     // Tell `open` to expect ten `step` calls.
     steps[0].calls[0].data = vec![Felt::from(10)];

@@ -9,10 +9,7 @@ use obelysk_starknet::transaction::Call;
 use obelysk_starknet::{ChainError, Felt};
 
 fn single_step(call: &Call) -> [Step; 1] {
-    [Step {
-        label: "a call".to_owned(),
-        calls: vec![call.clone()],
-    }]
+    [Step::new("a call", vec![call.clone()])]
 }
 
 /// Returns the call with its trailing arguments replaced: the number of trees, the number of

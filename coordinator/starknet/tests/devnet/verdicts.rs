@@ -245,10 +245,7 @@ pub async fn assert_verdicts_agree(
                 continue;
             }
             let rust_accepts = reference.accepts(&part, &call.data[part_start..]);
-            let step = [Step {
-                label: format!("change of call {index}"),
-                calls: vec![call],
-            }];
+            let step = [Step::new(format!("change of call {index}"), vec![call])];
             let contract_accepts =
                 match estimate(verifier.node.chain(), &verifier.account, &step).await {
                     Ok(_) => true,
@@ -271,10 +268,7 @@ pub async fn assert_verdicts_agree(
         verifier
             .send(
                 &format!("call-{index}"),
-                &[Step {
-                    label: format!("call {index}"),
-                    calls: vec![call.clone()],
-                }],
+                &[Step::new(format!("call {index}"), vec![call.clone()])],
             )
             .await;
     }

@@ -28,15 +28,8 @@ fn send_as_a_wallet(network: &Network, file: &Value) {
         Call::new(contract, &text(&call["entry_point"]), data).unwrap()
     };
     for transaction in file["transactions"].as_array().unwrap() {
-        let step = Step {
-            label: "a wallet's transaction".to_owned(),
-            calls: transaction["calls"]
-                .as_array()
-                .unwrap()
-                .iter()
-                .map(call)
-                .collect(),
-        };
+        let calls = transaction["calls"].as_array().unwrap().iter().map(call);
+        let step = Step::new("a wallet's transaction", calls.collect());
         chain
             .runtime
             .block_on(sender.send(&step, Options::default()))

@@ -16,7 +16,7 @@ use std::ops::Range;
 /// Lengths of the lists in a segment's [`ClaimsProof`]. They follow from the program (the segment's
 /// circuit as the contract reads it), so the calldata omits them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClaimsShape {
+pub(crate) struct ClaimsShape {
     /// Number of layers of the LogUp tree.
     pub tree_log: usize,
     /// Number of claimed evaluations of registered functions: lookup-table columns, such as an
@@ -134,7 +134,10 @@ pub fn write_claims(proof: &ClaimsProof, out: &mut Vec<Felt>) {
 /// # Errors
 /// [`ReadError`] if the felts are truncated or not canonical. Allocation is bounded by the size of
 /// the input.
-pub fn read_claims(reader: &mut Felts<'_>, shape: &ClaimsShape) -> Result<ClaimsProof, ReadError> {
+pub(crate) fn read_claims(
+    reader: &mut Felts<'_>,
+    shape: &ClaimsShape,
+) -> Result<ClaimsProof, ReadError> {
     let stream = reader.extension(shape.element_count())?;
     let mut cursor = ElementCursor(stream.iter());
     let mut logup = Vec::new();
@@ -234,7 +237,7 @@ pub(crate) fn write_rows(opening: &OpeningProof, out: &mut Vec<Felt>) {
 ///
 /// # Errors
 /// [`ReadError`] if the felts are truncated or not canonical.
-pub fn read_rows(
+pub(crate) fn read_rows(
     reader: &mut Felts<'_>,
     program: &Program,
     row_length_log: usize,

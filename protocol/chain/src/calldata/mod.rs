@@ -14,8 +14,8 @@ mod runs;
 mod tree;
 
 pub(super) use claims::ClaimsLayout;
-pub(crate) use claims::write_rows;
-pub use claims::{ClaimsShape, read_claims, read_rows, write_claims};
+pub use claims::write_claims;
+pub(crate) use claims::{ClaimsShape, read_claims, read_rows, write_rows};
 pub use joint::write_head;
 pub(crate) use joint::{JointShape, read_head};
 pub(crate) use runs::SplittableTree;

@@ -201,7 +201,7 @@ pub struct Evaluation {
     /// The list's packed values.
     pub list: Vec<Felt>,
     /// Number of coordinates of each point.
-    pub variables: usize,
+    pub(crate) variables: usize,
     /// The points at which the list is evaluated.
     pub places: Vec<EvaluationSite>,
 }

@@ -4,7 +4,7 @@
 
 pub(super) mod calls;
 pub mod cost;
-pub mod interpret;
+pub(super) mod interpret;
 pub mod joint;
 pub mod lists;
 mod lower;

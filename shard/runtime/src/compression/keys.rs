@@ -31,18 +31,34 @@ pub fn key(
     model: &Registered,
     statement: &Statement,
 ) -> Result<VerificationKey, GateError> {
+    if let Some(key) = cached_key(home, model, statement)? {
+        return Ok(key);
+    }
+    let input = statement.original_input(model)?;
+    let mode = statement.header().mode;
+    let (_, keys) = plan_and_derive(host, home, model, &input, mode, None)?;
+    Ok(Statement::blank(model, &input, mode)?.key(&last_root(&keys)?))
+}
+
+/// Like [`key`], but returns `None` for a key that is neither known nor cached, and so would take long to derive.
+///
+/// # Errors
+/// As [`key`].
+pub fn cached_key(
+    home: Option<&HomeFolder>,
+    model: &Registered,
+    statement: &Statement,
+) -> Result<Option<VerificationKey>, GateError> {
     let input = statement.original_input(model)?;
     let mode = statement.header().mode;
     // The context is the registration's, so a statement about another model gets no key of its own.
     let blank = Statement::blank(model, &input, mode)?;
     if let Some(key) = blank.trusted_key(None, None)? {
-        return Ok(key);
+        return Ok(Some(key));
     }
-    let keys = match load(home, &Tree::name_of(model, &input, mode)?) {
-        Some(keys) => keys,
-        None => plan_and_derive(host, home, model, &input, mode, None)?.1,
-    };
-    Ok(blank.key(&last_root(&keys)?))
+    let keys = load(home, &Tree::name_of(model, &input, mode)?);
+    keys.map(|keys| Ok(blank.key(&last_root(&keys)?)))
+        .transpose()
 }
 
 fn last_root(keys: &[Key]) -> Result<Digest, GateError> {

@@ -10,7 +10,7 @@ mod wraps;
 
 pub use device::{GateTask, GpuOutcome};
 pub use keys::derive_key_list;
-pub use keys::{key, key_list};
+pub use keys::{cached_key, key, key_list};
 pub use wraps::is_wrapped;
 pub use wraps::wrap;
 

@@ -1,5 +1,5 @@
-//! Builds the calls to the verifier contract: either a *session*, which verifies a proof over
-//! several transactions, or a single call with the whole proof.
+//! Builds the calls of a *session*, in which the verifier contract verifies a proof over several
+//! transactions.
 //!
 //! Arguments use Cairo's serialisation, in which a list is prefixed with its length. A call that
 //! does not fit in a transaction is an error.

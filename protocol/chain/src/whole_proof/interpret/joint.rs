@@ -16,7 +16,7 @@ use obelysk_protocol::verifier::opening::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JointTrace {
     /// Batching challenge of the joint sumcheck: oracle `o` has the weight `eq(delta, o)`.
-    pub delta: Vec<QM31>,
+    pub(crate) delta: Vec<QM31>,
     /// Initial claim of the joint sumcheck: the weighted sum of the oracles' reduced claims.
     pub claim: QM31,
     /// The point zeta, at which the joint sumcheck ends.
@@ -25,14 +25,14 @@ pub struct JointTrace {
     /// row has a given inner product with a public vector, and that vector is the kernel.
     pub kernels: Vec<QM31>,
     /// Batching challenge of the combined codeword: oracle `o` has the weight `eq(theta, o)`.
-    pub theta: Vec<QM31>,
+    pub(crate) theta: Vec<QM31>,
     /// Claimed value of the combined polynomial at zeta, which is the initial claim of the fold
     /// rounds.
     pub combined: QM31,
     /// Fold challenges.
-    pub alphas: Vec<QM31>,
+    pub(crate) alphas: Vec<QM31>,
     /// Query positions, in the order in which they were drawn.
-    pub drawn: Vec<usize>,
+    pub(crate) drawn: Vec<usize>,
     /// Query positions, sorted and without duplicates.
     pub positions: Vec<usize>,
 }

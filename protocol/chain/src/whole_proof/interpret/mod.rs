@@ -41,7 +41,7 @@ const MAX_TILES: usize = 1 << 24;
 /// The public input as a program reads it: the token id of each row, and the tokens that are proven
 /// to follow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PublicValues {
+pub(crate) struct PublicValues {
     /// Token id of every real (non-padding) row of the token axis.
     pub ids: Vec<u32>,
     /// Claimed next token of every checked row.
@@ -66,7 +66,7 @@ impl PublicValues {
 
 /// The inputs of a segment's verification, all known when its fork of the transcript starts.
 #[derive(Clone, Debug)]
-pub struct SegmentContext<'a> {
+pub(crate) struct SegmentContext<'a> {
     /// The segment's program.
     pub program: &'a Program,
     /// The public input.
@@ -101,11 +101,11 @@ pub struct ClaimsTrace {
     /// end to end (the stack).
     pub value: QM31,
     /// Batching challenge for the claims on weight matrices.
-    pub gamma: Vec<QM31>,
+    pub(crate) gamma: Vec<QM31>,
     /// The batched claim on the weight oracle.
     pub weights: Option<TileClaim>,
     /// Batching challenge for the claims on registered functions.
-    pub tables_gamma: Vec<QM31>,
+    pub(crate) tables_gamma: Vec<QM31>,
     /// The batched claim on the function oracle.
     pub tables: Option<TileClaim>,
 }

@@ -104,7 +104,7 @@ impl Division {
 
     /// Returns whether any segment is divided.
     #[must_use]
-    pub fn has_parts(&self) -> bool {
+    pub(crate) fn has_parts(&self) -> bool {
         self.segments.iter().any(|parts| !parts.is_empty())
     }
 

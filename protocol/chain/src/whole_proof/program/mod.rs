@@ -30,9 +30,9 @@ pub struct Program {
     pub stack: Vec<Group>,
     /// For each row of the token axis, the keys `[first, end)` that it may attend to. `None` if
     /// nothing reads the attention mask.
-    pub mask: Option<Vec<(u32, u32)>>,
+    pub(crate) mask: Option<Vec<(u32, u32)>>,
     /// Registered parameters.
-    pub params: Vec<Values>,
+    pub(crate) params: Vec<Values>,
     /// Public columns.
     pub publics: Vec<Public>,
     /// Public selections.
@@ -40,7 +40,7 @@ pub struct Program {
     /// Number of tiles of each weight matrix along its input axis (k) and output axis (n).
     pub matrices: Vec<(usize, usize)>,
     /// Claims on registered functions, the lookup table columns that are given by their entries.
-    pub tables: Vec<TableClaim>,
+    pub(crate) tables: Vec<TableClaim>,
     /// The products that the product sumcheck proves.
     pub products: Vec<Product>,
     /// Blocks of leaves of the LogUp tree, in order.
@@ -57,27 +57,27 @@ pub struct Program {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sizes {
     /// log2 of the padded token count.
-    pub token_log: usize,
+    pub(crate) token_log: usize,
     /// Number of real (non-padding) tokens.
     pub tokens: usize,
     /// Number of rounds of the final sumcheck, which is the number of variables of the largest
     /// column.
-    pub max_log: usize,
+    pub(crate) max_log: usize,
     /// Number of layers of the LogUp tree.
-    pub tree_log: usize,
+    pub(crate) tree_log: usize,
     /// Number of coordinates of rho, the point at which lookups, constraints and accumulators are
     /// claimed.
-    pub rho_len: usize,
+    pub(crate) rho_len: usize,
     /// Number of rounds of the product sumcheck.
-    pub product_vars: usize,
+    pub(crate) product_vars: usize,
     /// Number of coordinates of r, the point at which the final sumcheck ends.
-    pub point_len: usize,
+    pub(crate) point_len: usize,
     /// Number of rows of the value oracle.
     pub value_rows: usize,
     /// Number of rows of the weight oracle; 0 if the segment has no matrices.
-    pub weight_rows: usize,
+    pub(crate) weight_rows: usize,
     /// Number of tiles in the function oracle; 0 if this segment claims no function.
-    pub table_tiles: usize,
+    pub(crate) table_tiles: usize,
     /// log2 of a weight tile's side along the input axis (k).
     pub tile_k_log: usize,
     /// log2 of a weight tile's side along the output axis (n).
@@ -85,13 +85,13 @@ pub struct Sizes {
     /// log2 of the number of entries in a function tile.
     pub table_tile_log: usize,
     /// log2 of the number of attention heads in a block.
-    pub block_heads_log: usize,
+    pub(crate) block_heads_log: usize,
     /// For the input boundary: the number of coordinates of its point, and the number of limbs.
-    pub boundary_in: (usize, usize),
+    pub(crate) boundary_in: (usize, usize),
     /// For the output boundary: the number of coordinates of its point, and the number of limbs.
-    pub boundary_out: (usize, usize),
+    pub(crate) boundary_out: (usize, usize),
     /// Largest number of entries in a lookup tuple.
-    pub tuple_len: usize,
+    pub(crate) tuple_len: usize,
     /// Number of claimed evaluations of product inputs.
     pub claims: usize,
     /// For an encoder's head, the index of the product whose value is the claimed output.
@@ -102,14 +102,14 @@ pub struct Sizes {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
     /// log2 of the number of rows of each column.
-    pub log: usize,
+    pub(crate) log: usize,
     /// Column ids, ascending.
     pub columns: Vec<u32>,
 }
 
 /// A registered parameter: values over `2^log` points.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Values {
+pub(crate) struct Values {
     /// Number of variables.
     pub log: usize,
     /// The values, reduced mod p.
@@ -125,7 +125,7 @@ pub struct RowBlock {
     /// Index of the block's first row.
     pub first: usize,
     /// The target token of padding rows.
-    pub filling: u32,
+    pub(crate) filling: u32,
 }
 
 /// A public column.
@@ -170,7 +170,7 @@ pub enum Public {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProgramSelection {
     /// Number of summed variables.
-    pub vars: usize,
+    pub(crate) vars: usize,
     /// The entries.
     pub entries: Entries,
     /// The block of rows whose token ids or targets give the entries.
@@ -193,7 +193,7 @@ pub enum Entries {
 
 /// A claim on the value of a registered function at `rho[..vars]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TableClaim {
+pub(crate) struct TableClaim {
     /// Index of the function's first tile in the function oracle.
     pub first: usize,
     /// Number of base-256 digits (limbs) of each entry.
@@ -208,7 +208,7 @@ pub struct TableClaim {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Product {
     /// Number of summed variables.
-    pub vars: usize,
+    pub(crate) vars: usize,
     /// The factors.
     pub factors: Vec<Factor>,
 }
@@ -226,7 +226,7 @@ pub struct Term {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leaf {
     /// log2 of the number of rows.
-    pub log: usize,
+    pub(crate) log: usize,
     /// The table's tag, which is the constant term of every fingerprint.
     pub tag: u32,
     /// Whether the leaves belong to a lookup or to a table.
@@ -287,7 +287,7 @@ pub struct Relation {
     pub terms: Vec<(M31, Eval)>,
     /// The constant, the number of blocks that it applies to, and the point `hi` over the block
     /// index.
-    pub constant: Option<(M31, usize, Vec<Coord>)>,
+    pub(crate) constant: Option<(M31, usize, Vec<Coord>)>,
     /// Right-hand side: claimed values.
     pub values: Vec<(M31, Value)>,
 }
@@ -355,7 +355,7 @@ impl Program {
     /// Returns the number of rows of the function oracle, for rows of length `2^h`. Returns `None`
     /// if this segment claims no function or a row is shorter than a tile.
     #[must_use]
-    pub fn table_rows(&self, h: usize) -> Option<usize> {
+    pub(crate) fn table_rows(&self, h: usize) -> Option<usize> {
         let slots = 1usize.checked_shl(h.checked_sub(self.sizes.table_tile_log)? as u32)?;
         (!self.tables.is_empty()).then(|| self.sizes.table_tiles.div_ceil(slots).max(1))
     }
@@ -370,7 +370,7 @@ impl Program {
 
     /// Returns the number of committed columns.
     #[must_use]
-    pub fn columns(&self) -> usize {
+    pub(crate) fn columns(&self) -> usize {
         self.stack.iter().map(|group| group.columns.len()).sum()
     }
 
