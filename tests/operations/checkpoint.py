@@ -7,10 +7,13 @@ import struct
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from statistics import fmean
 
 VOCAB = 32
 WIDTH = 8
 LAYERS = 1
+# Verifiers reject the answers of a model without an end token.
+END_TOKEN = VOCAB - 1
 
 
 def write(folder: Path) -> None:
@@ -24,7 +27,12 @@ def write(folder: Path) -> None:
     header = {}
     body = b""
     for name, shape in shapes.items():
-        data = b"".join(struct.pack("<f", rng.gauss(len(shape) == 1, 0.25)) for _ in range(math.prod(shape)))
+        values = [rng.gauss(len(shape) == 1, 0.25) for _ in range(math.prod(shape))]
+        if name == "lm_head":
+            # The end token's logit is the mean of the others, so a greedy answer always has the requested length.
+            del values[END_TOKEN * WIDTH :]
+            values += [fmean(values[channel::WIDTH]) for channel in range(WIDTH)]
+        data = struct.pack(f"<{len(values)}f", *values)
         header[f"{name}.weight"] = {"dtype": "F32", "shape": shape, "data_offsets": [len(body), len(body) + len(data)]}
         body += data
     encoded = json.dumps(header).encode()
@@ -39,6 +47,7 @@ def write(folder: Path) -> None:
         "num_hidden_layers": LAYERS,
         "num_attention_heads": 1,
         "vocab_size": VOCAB,
+        "eos_token_id": END_TOKEN,
         "max_position_embeddings": 256,
         "rms_norm_eps": 1e-5,
     }

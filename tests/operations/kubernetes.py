@@ -15,7 +15,7 @@ from scaling import FAST, from_zero_and_back, machines
 from shell import ROOT, log, obelysk, run, start, wait_until
 
 # Every overlay must upgrade the manifests of these commits.
-RELEASES = ["7ca264fa", "c9cbc35e", "d9c75eaa"]
+RELEASES = ["7ca264fa", "c9cbc35e", "d9c75eaa", "23ed229c"]
 SECRET = "obelysk-join-token"
 GATE = "wait-for-coordinators"
 

@@ -1,5 +1,6 @@
 """Follows the upgrade of docs/reference/operations.md, from a release of an earlier wire version."""
 
+import signal
 from argparse import Namespace
 
 from client import Client
@@ -15,8 +16,12 @@ def upgrade(options: Namespace) -> None:
     team = Client(cluster, "team")
     finished = team.submit(prove_arguments(1))
     team.wait(finished)
-    unfinished = team.submit(prove_arguments(2))
-    old_command = team.command("job list")
+    # Running nodes would finish so small a job before the cluster stops.
+    for node in cluster.nodes:
+        node.process.send_signal(signal.SIGSTOP)
+    unfinished = team.submit(prove_arguments(3))
+    assert team.unfinished_jobs() == [unfinished]
+    old_command = team.command("cluster job list")
 
     # A node that is stopped politely would finish its work first.
     for node in cluster.nodes:
@@ -31,11 +36,11 @@ def upgrade(options: Namespace) -> None:
     cluster.wait_for_nodes()
     assert {node["id"] for node in obelysk("node list")} == identities
 
-    refusal = run(f"{old_command} 2>&1 || true")
-    assert "wire version" in refusal, refusal
     team.wait(unfinished)
-    for number, job in enumerate([finished, unfinished], 1):
+    for number, job in [(1, finished), (3, unfinished)]:
         team.fetch(job, "team.obk")
         compare_with_one_process(prove_arguments(number), "team.obk")
     assert team.bill()["proved_jobs"] == 2, team.bill()
-    cluster.prove(3)
+    cluster.prove(2)
+    refusal = run(f"{old_command} 2>&1 || true")
+    assert "wire version" in refusal, refusal

@@ -10,6 +10,7 @@ Work = Answer | Layers | RunningNodes | Sample | Step | Chat | Agent
 
 SMALL = "smollm2"
 LARGE = "smollm3"
+FIVE_TURNS = Chat(SMALL, system_tokens=29, turn_tokens=45, answer_tokens=[30] * 4 + [27])
 TEN_TURNS = Chat(SMALL, system_tokens=2000, turn_tokens=150, answer_tokens=[16, 16] + [100] * 8)
 # A long text must also be provable on a small machine.
 SMALL_MEMORY_BYTES = 8 * 10**9
@@ -73,7 +74,9 @@ ROWS = {
     "8b-16-layers": Row("16 layers of Llama 3 8B, 1,024 tokens", Layers("llama3-8b", 16, 1024)),
     "nodes": Row("SmolLM2-135M, 64 tokens, two new nodes", Answer(SMALL, 64, nodes=2), baseline="64"),
     "running-nodes": Row("SmolLM2-135M, 64 tokens, two running nodes", RunningNodes(SMALL, 64, nodes=2), needs_this_release=True),
-    "five-turns": Row("five turns, 254 tokens", Chat(SMALL, system_tokens=29, turn_tokens=45, answer_tokens=[30] * 4 + [27])),
+    # One proof of all that follows the first prompt of the five turns, on a node as in `serve`.
+    "254": Row("SmolLM2-135M, 254 tokens, 211 of them generated", Answer(SMALL, 254, generated_tokens=211, nodes=1)),
+    "five-turns": Row("five turns, 254 tokens", FIVE_TURNS, baseline="254"),
     "ten-turns": Row("ten turns, 3,500 tokens", TEN_TURNS, baseline="3500", needs_this_release=True),
     "ten-steps": Row("ten turns, each verified before the next", replace(TEN_TURNS, verify_each=True), baseline="3500"),
     "ten-turns-cluster": Row(
@@ -93,12 +96,12 @@ def model_of(work: Work) -> str | None:
 
 
 def as_toy(work: Work) -> Work:
-    """Returns the same steps with short texts, and with a tiny model unless they need continued proofs, which it cannot make."""
+    """Returns the same steps with short texts, and with a tiny model unless they need a schema."""
     match work:
         case Answer() | RunningNodes():
             return replace(work, model=TOY_MODEL, tokens=work.tokens // TOY_DIVISOR)
         case Step():
-            return replace(work, tokens=work.tokens // TOY_DIVISOR, new_tokens=work.new_tokens // TOY_DIVISOR)
+            return replace(work, model=TOY_MODEL, tokens=work.tokens // TOY_DIVISOR, new_tokens=work.new_tokens // TOY_DIVISOR)
         case Layers():
             inherited_tokens = work.inherited_tokens and work.inherited_tokens // TOY_DIVISOR
             tokens = work.tokens // TOY_DIVISOR
@@ -110,7 +113,7 @@ def as_toy(work: Work) -> Work:
             answer_tokens = [1 + tokens // TOY_DIVISOR for tokens in work.answer_tokens[:4]]
             return replace(
                 work,
-                model=work.model if work.verify_each else TOY_MODEL,
+                model=TOY_MODEL,
                 system_tokens=work.system_tokens // TOY_DIVISOR,
                 turn_tokens=work.turn_tokens // TOY_DIVISOR,
                 answer_tokens=answer_tokens,
