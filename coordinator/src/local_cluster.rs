@@ -202,7 +202,7 @@ impl LocalCluster {
             let submitted = (self.handle()).submit_at(spec.encode(), spec.model, priority);
             let mut job = (submitted.await)
                 .map_err(|refusal| RequestError::RefusedByNodes(refusal.to_string()))?;
-            let mut watcher = host.watch_job(job.segments() as usize);
+            let mut watcher = host.watch_job(job.groups() as usize);
             loop {
                 let progress = tokio::select! {
                     progress = job.next() => progress,

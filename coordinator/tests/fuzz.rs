@@ -254,7 +254,7 @@ fn write_log_seeds() {
             number: 1,
             model: [6; 32],
             spec: blob(7),
-            segments: 2,
+            groups: 2,
             unix_s: 1_800_000_000,
         },
         Entry::Sized {
@@ -480,7 +480,7 @@ fn write_job_seeds(model: u8, name: &str, fixture: &JobFixture) {
             job: [0; 32],
             model: fixture.spec.model,
             kind,
-            segment: segment as u32,
+            group: segment as u32,
             spec: spec.clone(),
             extra: extra.to_vec(),
         };

@@ -4,7 +4,6 @@
 use obelysk_coordinator::SuiteChecker;
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::decoder::generate;
-use obelysk_model::toy::{self, DecoderToy};
 use obelysk_net::engine::{
     CheckError, Checker as _, Engine as _, EngineError, WorkKind, WorkRequest,
 };
@@ -17,6 +16,7 @@ use obelysk_runtime::NodeSuite;
 use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::proving::local_prover;
+use obelysk_test_models::toy::{self, DecoderToy};
 use tempfile::TempDir;
 
 /// A registered model with a node's engine and the coordinator's checker for it.
@@ -60,7 +60,7 @@ impl Fixture {
             job: [0; 32],
             model: spec.model,
             kind: WorkKind::Prove,
-            segment: 0,
+            group: 0,
             spec: spec.encode(),
             extra: Vec::new(),
         };

@@ -167,7 +167,7 @@ mod tests {
             job: [0; 32],
             model: first.id,
             kind,
-            segment: 0,
+            group: 0,
             spec: spec.encode(),
             extra: Vec::new(),
         };

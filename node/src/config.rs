@@ -282,7 +282,7 @@ impl NodeSettings {
     ///
     /// # Errors
     /// [`NodeError::Config`] if the setting is not a socket address.
-    pub fn metrics_listen(&self) -> Result<Option<SocketAddr>, NodeError> {
+    pub(crate) fn metrics_listen(&self) -> Result<Option<SocketAddr>, NodeError> {
         parse_listen("metrics_listen", &self.metrics_listen, "127.0.0.1:7452")
     }
 

@@ -144,6 +144,17 @@ impl<S: HashSuite, D: Device> Engine for DeviceEngine<S, D> {
         }
     }
 
+    fn refused_models(&self) -> Vec<[u8; 32]> {
+        match self {
+            Self::Gpu(engine) if engine.gpu_only => {
+                let mut models = engine.gpu.models();
+                models.retain(|model| engine.gpu.is_int8_decoder(model));
+                models
+            }
+            Self::Gpu(_) | Self::Cpu(_) => Vec::new(),
+        }
+    }
+
     fn lost(&self) -> Option<String> {
         match self {
             Self::Gpu(engine) if engine.gpu_only && engine.is_lost() => {
@@ -228,7 +239,7 @@ impl<S: HashSuite, D: Device> GpuEngine<S, D> {
             } else {
                 "the GPU failed, so this item is"
             };
-            tracing::error!(%error, segment = request.segment, "{subject} run on the CPU{advice}");
+            tracing::error!(%error, group = request.group, "{subject} run on the CPU{advice}");
             reporter.start_retry();
         } else if self.gpu_only {
             return Err(EngineError::Internal(GPU_LOST_MESSAGE.to_owned()));
@@ -259,7 +270,7 @@ impl<S: HashSuite, D: Device> GpuEngine<S, D> {
         if self.gpu_only {
             return Err(engine_error(&error, ""));
         }
-        tracing::error!(%error, segment = request.segment, "the GPU failed, so this item ran on the CPU");
+        tracing::error!(%error, group = request.group, "the GPU failed, so this item ran on the CPU");
         Ok(output)
     }
 
@@ -298,7 +309,7 @@ impl<S: HashSuite, D: Device> GpuEngine<S, D> {
         if let Err(error) = outcome.as_ref()
             && error.is_full()
         {
-            tracing::warn!(%error, segment = request.segment, "the GPU is out of memory; dropping its cached values and retrying the item");
+            tracing::warn!(%error, group = request.group, "the GPU is out of memory; dropping its cached values and retrying the item");
             self.gpu.backend().shared_gpus().make_room(usize::MAX, 0);
             // A step of compressing holds gigabytes that cannot be dropped, so the retry waits for its end.
             let _no_step = self.may_compress.lock();
@@ -421,13 +432,13 @@ pub(crate) mod tests {
         }
     }
 
-    fn request(model: &ModelFolder, kind: WorkKind, segment: u32) -> WorkRequest {
+    fn request(model: &ModelFolder, kind: WorkKind, group: u32) -> WorkRequest {
         let spec = calibration::spec(model.id, 7).encode();
         WorkRequest {
             job: [0; 32],
             model: model.id,
             kind,
-            segment,
+            group,
             spec,
             extra: Vec::new(),
         }
@@ -597,15 +608,15 @@ pub(crate) mod tests {
             .expect("done")
             .blob;
         let inputs = [Vec::new(), vec![hidden_state]];
-        let commit = |engine: &DeviceEngine<NodeSuite, Host>, segment: usize| {
-            let item = request(&model, WorkKind::Commit, segment as u32);
+        let commit = |engine: &DeviceEngine<NodeSuite, Host>, group: usize| {
+            let item = request(&model, WorkKind::Commit, group as u32);
             engine
-                .run(&item, &inputs[segment], &|_| ())
+                .run(&item, &inputs[group], &|_| ())
                 .map(|done| done.blob)
         };
-        let peak_bytes = |segment: usize, budget: usize| {
+        let peak_bytes = |group: usize, budget: usize| {
             let fresh_engine = engine(Some(device.with_budget(budget)), true, &model);
-            commit(&fresh_engine, segment).expect("done");
+            commit(&fresh_engine, group).expect("done");
             gpu_engine(&fresh_engine)
                 .gpu
                 .backend()
@@ -614,25 +625,20 @@ pub(crate) mod tests {
         };
         // Measure twice: when limited to its unconstrained peak, a GPU caches less and so uses
         // less. The second peak has little slack.
-        let peaks = [0, 1].map(|segment| peak_bytes(segment, peak_bytes(segment, usize::MAX)));
-        // The smaller segment stays cached on the GPU, so the larger one fits only after it is
+        let peaks = [0, 1].map(|group| peak_bytes(group, peak_bytes(group, usize::MAX)));
+        // The smaller group stays cached on the GPU, so the larger one fits only after it is
         // dropped.
-        let (smaller_segment, larger_segment) = if peaks[0] < peaks[1] { (0, 1) } else { (1, 0) };
+        let (smaller_group, larger_group) = if peaks[0] < peaks[1] { (0, 1) } else { (1, 0) };
         let constrained_engine = engine(
-            Some(device.with_budget(peaks[larger_segment] + TWIDDLE_BYTES)),
+            Some(device.with_budget(peaks[larger_group] + TWIDDLE_BYTES)),
             true,
             &model,
         );
-        for segment in [
-            smaller_segment,
-            larger_segment,
-            smaller_segment,
-            larger_segment,
-        ] {
+        for group in [smaller_group, larger_group, smaller_group, larger_group] {
             assert_eq!(
-                commit(&constrained_engine, segment),
-                commit(&cpu_engine, segment),
-                "segment {segment} of {peaks:?}"
+                commit(&constrained_engine, group),
+                commit(&cpu_engine, group),
+                "group {group} of {peaks:?}"
             );
         }
         assert!(!gpu_engine(&constrained_engine).is_lost());

@@ -17,7 +17,7 @@ pub(crate) const DEFAULT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the time between heartbeats for this lease period. A zero period means that it is
 /// unknown.
-pub fn interval(lease: Duration) -> Duration {
+pub(crate) fn interval(lease: Duration) -> Duration {
     if lease.is_zero() {
         DEFAULT_INTERVAL
     } else {
@@ -96,7 +96,7 @@ impl<'a> Heartbeat<'a> {
     }
 
     /// Runs and meters `work` on this thread, while another thread sends heartbeats.
-    pub fn during<T>(&self, interval: Duration, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn during<T>(&self, interval: Duration, work: impl FnOnce() -> T) -> T {
         std::thread::scope(|scope| {
             // The sender is dropped when the work returns or unwinds, which ends the other thread.
             let (_running, ended) = channel::<()>();

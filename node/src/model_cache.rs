@@ -93,9 +93,7 @@ pub trait ModelStorage: Send + Sync {
 
 /// A callback that receives a segment's increasing loading progress in permille, and returns
 /// whether the segment is still needed.
-pub type FetchProgress<'a> = dyn Fn(u32) -> bool + Send + Sync + 'a;
-/// Former name of [`FetchProgress`].
-pub type Told<'a> = FetchProgress<'a>;
+pub(crate) type FetchProgress<'a> = dyn Fn(u32) -> bool + Send + Sync + 'a;
 
 /// A model id and a segment index.
 type SegmentId = ([u8; 32], u32);

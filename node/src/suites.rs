@@ -89,35 +89,8 @@ impl<D: Device> ModelEngine for SuiteEngine<D> {
 }
 
 impl SuiteEngine {
-    /// Creates a shared, warmed-up engine on a GPU, or on the CPU if none is given. The other
-    /// arguments are as in `DeviceEngine::new`.
-    #[must_use]
-    pub fn shared(
-        gpu: Option<Gpu>,
-        gpu_only: bool,
-        folders: Vec<ModelFolder>,
-        weight_bytes: usize,
-    ) -> Arc<dyn ModelEngine> {
-        Self::shared_with_limits(
-            gpu,
-            gpu_only,
-            folders,
-            CacheLimits::default().with_weight_bytes(weight_bytes),
-        )
-    }
-
-    /// Like [`Self::shared`], with limits for all caches.
-    #[must_use]
-    pub(crate) fn shared_with_limits(
-        gpu: Option<Gpu>,
-        gpu_only: bool,
-        folders: Vec<ModelFolder>,
-        limits: CacheLimits,
-    ) -> Arc<dyn ModelEngine> {
-        Self::shared_on_backend(gpu.map(CudaBackend::new), gpu_only, folders, limits)
-    }
-
-    /// Like `Self::shared_with_limits`, on a backend that may be a group of GPUs.
+    /// Creates a shared, warmed-up engine on a GPU or a group of them, or on the CPU if no backend is
+    /// given. The other arguments are as in `DeviceEngine::new`.
     #[must_use]
     pub fn shared_on_backend(
         backend: Option<CudaBackend<Gpu>>,
@@ -178,7 +151,7 @@ impl<D: Device> SuiteEngine<D> {
 
     /// Like [`Self::with_limits`], on a backend that may be a group of GPUs.
     #[must_use]
-    pub fn on_backend(
+    pub(crate) fn on_backend(
         backend: Option<CudaBackend<D>>,
         gpu_only: bool,
         folders: impl IntoIterator<Item = ModelFolder>,
@@ -212,6 +185,14 @@ impl<D: Device> SuiteEngine<D> {
 impl<D: Device> Engine for SuiteEngine<D> {
     fn models(&self) -> Vec<[u8; 32]> {
         [self.blake2s.models(), self.poseidon252.models()].concat()
+    }
+
+    fn refused_models(&self) -> Vec<[u8; 32]> {
+        [
+            self.blake2s.refused_models(),
+            self.poseidon252.refused_models(),
+        ]
+        .concat()
     }
 
     fn lost(&self) -> Option<String> {

@@ -52,7 +52,7 @@ pub(crate) struct WeightSymbols {
 
 impl WeightSymbols {
     /// Returns the symbols of these segments' oracle, or `None` if they have no weights.
-    pub fn of_span(&self, segments: Range<usize>) -> Option<Vec<M31>> {
+    pub(crate) fn of_span(&self, segments: Range<usize>) -> Option<Vec<M31>> {
         let mut out = Vec::new();
         for position in 0..self.positions {
             for (_, symbols) in self.segments.range(segments.clone()) {

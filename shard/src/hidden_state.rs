@@ -191,7 +191,7 @@ fn dot(values: impl Iterator<Item = i32>, weights: &[QM31]) -> QM31 {
 /// Returns limb `l` of `v`. Each limb is one byte, except the last, which holds the remaining high
 /// bits.
 #[must_use]
-pub const fn limb(v: i32, l: usize, limbs: usize) -> i32 {
+pub(crate) const fn limb(v: i32, l: usize, limbs: usize) -> i32 {
     let high_bits = v >> (8 * l);
     if l + 1 == limbs {
         high_bits

@@ -341,6 +341,7 @@ impl Committer {
         Ok(Registered {
             descriptor,
             roots: roots.iter().copied().map(Some).collect(),
+            segment_digests: Vec::new(),
             tables,
             security,
             manifest,

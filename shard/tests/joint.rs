@@ -3,7 +3,7 @@
 use crate::common::{at_half_rate, with_cheap_code, with_threads};
 use crate::decoder::fixture::TOY_SECURITY;
 use crate::{decoder, int16};
-use obelysk_model::{IntegerModel, toy};
+use obelysk_model::IntegerModel;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::aggregate::verify_reduced;
@@ -17,6 +17,7 @@ use obelysk_shard::prover::aggregate::join::AggregateError;
 use obelysk_shard::registration::{
     Codewords, JointRegistrar, RegisterError, rebuild_segment, register, weight_tree_path,
 };
+use obelysk_test_models::toy;
 use obelysk_test_support::sample;
 use tempfile::TempDir;
 

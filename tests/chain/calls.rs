@@ -10,10 +10,10 @@ use obelysk_chain::calls::{
     ContractCall, MAX_TRANSACTION, claim, invoke_felts, register, session_calls, split,
 };
 use obelysk_chain::{Felt, Felts, Session, session};
-use obelysk_model::toy;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::Poseidon252;
 use obelysk_protocol::verifier::mode::Mode;
+use obelysk_test_models::toy;
 use obelysk_test_support::quick_or_long;
 
 /// The salt from which, with the opening account, the session id is derived.

@@ -6,11 +6,11 @@ use crate::programs::{greedy_shape, weightless_registration};
 use crate::toys::{SEQUENCE_LENGTHS, toys};
 use obelysk_chain::calls::{descriptor, key};
 use obelysk_chain::{Felt, Program, Shape, programs};
-use obelysk_model::toy;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_starknet::session::Step;
 use obelysk_starknet::submit::Submission;
+use obelysk_test_models::toy;
 use std::path::Path;
 
 /// Expected results of `submission_hashes` for the golden proofs.
@@ -148,6 +148,8 @@ fn the_key_of_several_divided_layers_is_unchanged() {
     };
     decoder.layers = vec![decoder.layers[0].clone(); 3];
     decoder.layers[2].window = 300;
+    // The segments' digests serve as the roots of the added layers.
+    model.roots.append(&mut model.segment_digests);
     model.roots.resize(5, model.roots[2]);
     let shape = greedy_shape(&[(600, 4)]);
     let felts = descriptor(&model, &shape, &programs(&model, &shape).unwrap()).unwrap();

@@ -11,7 +11,6 @@ use obelysk_chain::lists::{evaluations, lists};
 use obelysk_chain::program::{Entries, Public};
 use obelysk_chain::{Felt, Program, Shape, parse, programs, session_with};
 use obelysk_model::IntegerModel;
-use obelysk_model::toy::{self, DecoderToy, Int16Toy, int16};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{Sampling, Sequence};
 use obelysk_protocol::field::ONE;
@@ -23,6 +22,7 @@ use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_starknet::abi::Abi;
 use obelysk_starknet::forecast::{Forecast, typical_positions};
 use obelysk_starknet::submit::ChainModel;
+use obelysk_test_models::toy::{self, DecoderToy, Int16Toy, int16};
 use obelysk_test_support::sample;
 use std::path::{Path, PathBuf};
 

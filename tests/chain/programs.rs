@@ -5,11 +5,11 @@
 use crate::toys::{SEQUENCE_LENGTHS, toys};
 use obelysk_chain::program::Entries;
 use obelysk_chain::{Felt, Program, ProgramError, Shape, programs};
-use obelysk_model::toy;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_test_models::toy;
 use obelysk_test_support::sample;
 
 /// Weak security parameters, which suffice because these tests check encodings, not soundness.
@@ -27,6 +27,7 @@ pub fn weightless_registration(descriptor: Descriptor) -> Registered {
     Registered {
         descriptor,
         roots,
+        segment_digests: Vec::new(),
         tables: None,
         security: SECURITY,
         manifest: [7; 32],

@@ -8,7 +8,7 @@ use obelysk_chain::calldata::{
     OpeningData, read_opening, read_segment, write_opening, write_segment,
 };
 use obelysk_chain::{Felt, Program, Session, SessionError, parse, session, session_with};
-use obelysk_model::{IntegerModel, toy};
+use obelysk_model::IntegerModel;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::field::{ONE, QM31};
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};
@@ -31,6 +31,7 @@ use obelysk_shard::job::LoadedModel;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::prove_with_mode;
 use obelysk_shard::registration::{register, register_groups};
+use obelysk_test_models::toy;
 use obelysk_test_support::sample;
 use std::path::Path;
 use std::sync::OnceLock;

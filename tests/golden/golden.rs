@@ -6,10 +6,10 @@
 use crate::nodes::{coordinator_with, node, token};
 use crate::toy::TestHome;
 use obelysk_coordinator::{CoordinatorError, CoordinatorState};
-use obelysk_model::tiny::{self, Family, MIN_VOCAB, Options, Rope};
-use obelysk_model::toy::{self, DecoderToy};
 use obelysk_model::weights::IntegerModel;
 use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_test_models::tiny::{self, Family, MIN_VOCAB, Options, Rope};
+use obelysk_test_models::toy::{self, DecoderToy};
 use obelysk_wire::BlobRef;
 use serde_json::{Value, json};
 use std::fs;

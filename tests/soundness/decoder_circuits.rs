@@ -3,7 +3,6 @@
 //! makes the builder panic.
 
 use obelysk_model::preset;
-use obelysk_model::toy::{self, DecoderToy};
 use obelysk_model::validate::outline;
 use obelysk_protocol::circuit::attention::ExpTables;
 use obelysk_protocol::circuit::descriptor::{Decoder, DecoderLayer, Descriptor};
@@ -17,6 +16,7 @@ use obelysk_protocol::verifier::aggregate::MINIMUM_SECURITY_BITS;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::soundness;
+use obelysk_test_models::toy::{self, DecoderToy};
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
 
@@ -294,6 +294,7 @@ fn preset_sized_proofs_reach_the_minimum_security_bits() {
         let model = Registered {
             descriptor,
             roots: Vec::new(),
+            segment_digests: Vec::new(),
             tables: None,
             security,
             manifest: [0; 32],

@@ -12,10 +12,10 @@ use crate::decoder_forger::{
 };
 use crate::harness::{EQUATION_ERROR, Forger, Honest, segment_error};
 use obelysk_model::infer::decoder::{self, DecoderTrace};
-use obelysk_model::toy::{self, DecoderToy, decoder_mut};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::field::signed;
 use obelysk_protocol::verifier::VerifyError;
+use obelysk_test_models::toy::{self, DecoderToy, decoder_mut};
 use obelysk_test_support::sample;
 use std::sync::OnceLock;
 

@@ -14,11 +14,11 @@ use crate::decoder_forger::{
 };
 use crate::harness::{EQUATION_ERROR, Forger, Honest, segment_error};
 use obelysk_model::infer::decoder::{self, DecoderLayerTrace, DecoderTrace};
-use obelysk_model::toy::decoder_of;
 use obelysk_model::weights::DecoderSlots;
 use obelysk_protocol::circuit::input::TokenRow;
 use obelysk_protocol::field::signed;
 use obelysk_protocol::verifier::VerifyError;
+use obelysk_test_models::toy::decoder_of;
 
 /// Returns a trace whose first layer is changed at `stage`, with all later steps recomputed
 /// honestly.

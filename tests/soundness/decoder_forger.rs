@@ -12,7 +12,6 @@ use obelysk_model::infer::decoder::{
     softmax_input,
 };
 use obelysk_model::tables::exp_at;
-use obelysk_model::toy::{self, DecoderToy, Prng, decoder_of};
 use obelysk_model::weights::{DecoderSlots, Matrix};
 use obelysk_model::{IntegerModel, infer};
 use obelysk_protocol::circuit::descriptor::{Accumulated, Branch, Decoder, DecoderLayer};
@@ -24,6 +23,7 @@ use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::verifier::parsed::verify;
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_shard::witness::decoder::{Trace, columns_without_multiplicities};
+use obelysk_test_models::toy::{self, DecoderToy, Prng, decoder_of};
 use std::sync::OnceLock;
 
 /// Prompt and completion lengths. They give two sequences of 4 and 2 rows followed by two padding

@@ -9,11 +9,12 @@ use crate::int16_forger::{Case, forger_with_features};
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::generate_batch;
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
-use obelysk_model::infer::int16::{FeatureTrace, layer_pass, run_reference};
+use obelysk_model::infer::int16::{FeatureTrace, layer_pass};
 use obelysk_model::toy::{Int16Toy, int16_of, int16_with_features};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Experts, LayerFeatures};
 use obelysk_protocol::circuit::lists::{self, SequenceLists, TokenMask};
 use obelysk_protocol::circuit::{PublicInput, Segments, Sequence};
+use obelysk_test_models::reference::int16::run_reference;
 use std::sync::LazyLock;
 
 const PROMPT: [u32; 2] = [4, 9];

@@ -7,7 +7,6 @@ use crate::groups_forger::{Pieces, prove, prove_with_security};
 use crate::harness::Forger;
 use crate::int16_forger::{Case, forger_claiming};
 use obelysk_model::infer::BatchGenerator;
-use obelysk_model::infer::int16::run_reference;
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
 use obelysk_model::toy::{Int16Toy, int16_with_features};
 use obelysk_protocol::circuit::decoding::DecodingOption::{
@@ -22,6 +21,7 @@ use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::{Rejection, SamplingPolicy, VerifyOptions, Warning, verify};
 use obelysk_shard::job::{self, JobError};
+use obelysk_test_models::reference::int16::run_reference;
 use std::sync::LazyLock;
 
 const PROMPT: [u32; 2] = [4, 9];

@@ -12,7 +12,7 @@ use crate::int16_forger::{
     verdict,
 };
 use obelysk_model::IntegerModel;
-use obelysk_model::infer::int16::{self, Int16Trace, run_reference};
+use obelysk_model::infer::int16::{self, Int16Trace};
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -27,6 +27,7 @@ use obelysk_protocol::verifier::points::Points;
 use obelysk_protocol::verifier::product::ProductProof;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_shard::registration::matrix_rows;
+use obelysk_test_models::reference::int16::run_reference;
 use std::sync::OnceLock;
 
 /// Returns a forger that offers the trace of a changed model as the registered model's witness.

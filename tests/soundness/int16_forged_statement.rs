@@ -5,12 +5,12 @@ use crate::harness::{EQUATION_ERROR, Forger, Honest, segment_error};
 use crate::int16_forger::{
     Case, assert_rejected, forger, forger_claiming, gated_case, ungated_case, verdict,
 };
-use obelysk_model::infer::int16::run_reference;
 use obelysk_protocol::circuit::int16::{ABSENT, GAP_LOGS};
 use obelysk_protocol::circuit::{PublicInput, Sequence, TokenBlocks};
 use obelysk_protocol::field::{ONE, signed};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::proof::Proof;
+use obelysk_test_models::reference::int16::run_reference;
 use obelysk_test_support::sample;
 use std::sync::OnceLock;
 

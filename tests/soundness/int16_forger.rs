@@ -38,7 +38,7 @@ pub struct Case {
 impl Case {
     pub fn new(model: IntegerModel, lengths: &[(u32, u32)]) -> Self {
         let input = generate_input(&model, lengths);
-        let honest = int16::run_reference(&model, &input).unwrap();
+        let honest = obelysk_test_models::reference::int16::run_reference(&model, &input).unwrap();
         Self {
             toy: Toy::new(model),
             input,

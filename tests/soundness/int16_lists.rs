@@ -5,9 +5,9 @@ use crate::harness::{EQUATION_ERROR, Forger};
 use crate::int16_forger::{Case, assert_rejected, forger_claiming, verdict};
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::BatchGenerator;
-use obelysk_model::infer::int16::run_reference;
 use obelysk_model::infer::int16::score::{GivenCompletion, ScoreError, measure};
 use obelysk_model::toy::{self, Int16Toy};
+use obelysk_protocol::circuit::decoding::Decoding;
 use obelysk_protocol::circuit::lists::{
     self, ListedToken, ListsError, SequenceLists, TokenList, Truncation,
 };
@@ -16,6 +16,7 @@ use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::{CompletionScore, Tolerance, VerifyError};
 use obelysk_shard::job::{self, JobError};
+use obelysk_test_models::reference::int16::run_reference;
 use std::sync::OnceLock;
 
 const PROMPT: [u32; 2] = [4, 9];
@@ -365,7 +366,10 @@ fn a_truncated_answer_must_be_the_one_that_its_seed_draws() {
     let truncation = Truncation::new(Some(4), Some(0.9)).unwrap();
     let mut generator = BatchGenerator::new(&model.descriptor).unwrap();
     generator
-        .join_truncated(&PROMPT, SAMPLING, truncation.unwrap())
+        .join_with(
+            &PROMPT,
+            &Decoding::from(truncation.unwrap()).with_sampling(Some(SAMPLING)),
+        )
         .unwrap();
     let drawn: Vec<u32> = (0..3)
         .map(|_| generator.step(&model.weights).unwrap()[0].id)

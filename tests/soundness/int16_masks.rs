@@ -3,7 +3,6 @@
 use crate::harness::{EQUATION_ERROR, Forger};
 use crate::int16_forger::{Case, assert_rejected, forger_claiming, verdict};
 use obelysk_model::infer::BatchGenerator;
-use obelysk_model::infer::int16::run_reference;
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::lists::{
@@ -12,6 +11,7 @@ use obelysk_protocol::circuit::lists::{
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
 use obelysk_protocol::verifier::{Rejection, VerifyError, VerifyOptions, verify};
 use obelysk_shard::job::{self, JobError};
+use obelysk_test_models::reference::int16::run_reference;
 use std::sync::OnceLock;
 
 const PROMPT: [u32; 2] = [4, 9];
@@ -40,7 +40,7 @@ fn all_but(forbidden: &[u32]) -> TokenMask {
 fn generate(masks: &[TokenMask], sampling: Option<Sampling>) -> Vec<u32> {
     let model = &case().toy.model;
     let mut generator = BatchGenerator::new(&model.descriptor).unwrap();
-    let sequence = generator.join_sampled(&PROMPT, sampling).unwrap();
+    let sequence = generator.join_with(&PROMPT, &sampling.into()).unwrap();
     let next = |mask: &TokenMask| {
         generator.set_mask(sequence, mask.clone()).unwrap();
         generator.step(&model.weights).unwrap()[0].id

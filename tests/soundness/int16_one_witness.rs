@@ -5,13 +5,14 @@
 
 use crate::harness::{Toy, segment_error};
 use crate::int16_forger::{Case, Stage, forger_claiming, recompute, verdict};
-use obelysk_model::infer::int16::{Int16Trace, run_reference};
+use obelysk_model::infer::int16::Int16Trace;
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_model::weights::int16_slot;
 use obelysk_protocol::circuit::descriptor::{Descriptor, Sections};
 use obelysk_protocol::circuit::{PublicInput, Sequence, build, exp_tables};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_test_models::reference::int16::run_reference;
 
 /// A bias with two valid roundings. With a row of zero weights it rounds to 32,767 with the largest
 /// remainder, and mod p also to -32,768 with remainder 0.

@@ -3,7 +3,6 @@
 
 use crate::harness::{EQUATION_ERROR, Honest, segment_error};
 use crate::int16_forger::{Case, assert_rejected, forger, forger_claiming, gated_case, verdict};
-use obelysk_model::infer::int16::run_reference;
 use obelysk_model::infer::sample_batch;
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
@@ -11,6 +10,7 @@ use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::verify_reduced;
 use obelysk_protocol::verifier::proof::Proof;
+use obelysk_test_models::reference::int16::run_reference;
 use std::sync::OnceLock;
 
 /// Returns a case with one greedy and one sampled completion in the same proof.

@@ -4,7 +4,6 @@
 
 use crate::harness::{Honest, Toy};
 use crate::int16_forger::{Case, forger, forger_claiming, verdict};
-use obelysk_model::infer::int16::run_reference;
 use obelysk_model::infer::sample_batch;
 use obelysk_model::toy::{self, Int16Toy, Prng};
 use obelysk_protocol::circuit::segment::{Circuit, PublicColumn};
@@ -12,6 +11,7 @@ use obelysk_protocol::circuit::{self, PublicInput, Sampling, Sequence, exp_table
 use obelysk_protocol::field::{QM31, mle_eval_base, signed};
 use obelysk_protocol::verifier::points::public_eval;
 use obelysk_shard::kernels::rows::public_column;
+use obelysk_test_models::reference::int16::run_reference;
 use std::sync::OnceLock;
 
 /// Number of fractional bits in the toy model's logits.

@@ -9,8 +9,8 @@ use crate::int16_forger::{Case, forger_claiming};
 use obelysk_model::IntegerModel;
 use obelysk_model::check::check;
 use obelysk_model::infer::BatchGenerator;
+use obelysk_model::infer::int16::run;
 use obelysk_model::infer::int16::score::{GivenCompletion, ScoreError, measure};
-use obelysk_model::infer::int16::{run, run_reference};
 use obelysk_model::toy::{Int16Toy, int16_of, int16_with_features};
 use obelysk_protocol::circuit::decoding::{Candidate, Decoding, DecodingOption};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, LayerFeatures};
@@ -18,6 +18,7 @@ use obelysk_protocol::circuit::int16::{ABSENT, LOGIT_TOP, dimensions};
 use obelysk_protocol::circuit::lists::{self, SequenceLists, TokenMask};
 use obelysk_protocol::circuit::padded::Padded;
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
+use obelysk_test_models::reference::int16::run_reference;
 use std::sync::LazyLock;
 
 const PROMPT: [u32; 2] = [4, 9];

@@ -351,7 +351,7 @@ fn a_registration_has_one_root_of_weights_that_no_other_tree_shares() {
 fn the_end_of_a_registration_is_canonical_and_covered_by_the_id() {
     let registered = &joint_toy().registered;
     let bytes = registered.write();
-    let roots_and_trailer = 2 * 33 * registered.segment_roots().len() + 4;
+    let roots_and_trailer = 2 * 33 * registered.roots.len() + 4;
     for offset in bytes.len() - roots_and_trailer..bytes.len() {
         let mut flipped = bytes.clone();
         flipped[offset] ^= 1;

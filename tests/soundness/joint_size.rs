@@ -25,6 +25,7 @@ fn registration(name: &str) -> Registered {
     model.layers = vec![model.layers[0].clone(); layers];
     Registered {
         roots: vec![Some([1; 32]); segment_count(&descriptor)],
+        segment_digests: Vec::new(),
         tables: None,
         security: SecurityParams::standard(descriptor.blowup_log()).joint(),
         manifest: [0; 32],

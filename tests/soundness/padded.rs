@@ -9,7 +9,6 @@ use obelysk_gates::compressed::Statement;
 use obelysk_gates::trace::{Part, RecordedVerifier};
 use obelysk_gates::{Recording, Tape};
 use obelysk_model::infer::BatchGenerator;
-use obelysk_model::infer::int16::run_reference;
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::continued::{Prefix, Text};
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -22,6 +21,7 @@ use obelysk_protocol::verifier::aggregate::{read_pieces, verify_reduced};
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_test_models::reference::int16::run_reference;
 use obelysk_test_support::sample;
 use std::sync::LazyLock;
 
@@ -56,7 +56,7 @@ fn answer(prompt: u32, completion: u32, masks: &[TokenMask]) -> PublicInput {
     let mut masks = masks.to_vec();
     masks.resize(completion as usize, TokenMask::free());
     let mut generator = BatchGenerator::new(&model.descriptor).unwrap();
-    let sequence = generator.join_sampled(&ids, None).unwrap();
+    let sequence = generator.join(&ids).unwrap();
     for mask in &masks {
         generator.set_mask(sequence, mask.clone()).unwrap();
         // A long prompt may take several steps.

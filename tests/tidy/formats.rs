@@ -28,7 +28,7 @@ const DISPATCH_POINTS: &[(&str, usize)] = &[
     ("protocol/src/verifier/parsed.rs", 4),
     ("protocol/src/verifier/registered/file.rs", 2),
     ("protocol/src/verifier/registered/groups.rs", 3),
-    ("protocol/src/verifier/registered/mod.rs", 6),
+    ("protocol/src/verifier/registered/mod.rs", 5),
     ("shard/src/group/masking.rs", 1),
     ("shard/src/group/mod.rs", 2),
     ("shard/src/group/settings.rs", 1),

@@ -28,6 +28,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-spend-prover",
         "obelysk-import",
         "obelysk-model",
+        "obelysk-test-models",
         "obelysk-endpoint",
         "obelysk-shard",
         "obelysk-gates-prover",

@@ -82,12 +82,12 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
     /// Returns a job for calibrating a new node, a different one for each `number`.
     fn trial(&self, number: u64) -> Option<Trial> {
         let model = self.calibration_model?;
-        let segments = self.models().get(&model)?.groups().count();
+        let groups = self.models().get(&model)?.groups().count();
         let spec = calibration::spec(model, number).encode();
         Some(Trial {
             model,
             spec,
-            segments: u32::try_from(segments).ok()?,
+            groups: u32::try_from(groups).ok()?,
         })
     }
 }

@@ -126,7 +126,7 @@ impl Solo {
     ///
     /// # Errors
     /// Same as [`Solo::open`].
-    pub fn open_with(
+    pub(crate) fn open_with(
         folder: &Path,
         mut machine: Box<dyn Machine>,
         snapshot_after: u64,

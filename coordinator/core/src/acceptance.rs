@@ -41,7 +41,7 @@ impl Job {
             work,
             node,
             done: self.accepted_count(work.kind),
-            total: self.segments,
+            total: self.groups,
         };
         emit_event(id, event, effects);
     }

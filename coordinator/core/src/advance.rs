@@ -19,12 +19,12 @@ impl State {
         job: JobId,
         model: [u8; 32],
         spec: BlobRef,
-        segments: u32,
+        groups: u32,
         effects: &mut Vec<Effect>,
     ) {
         if !self.jobs.contains_key(&job) && !self.ended_jobs.contains(&job) {
             let proofs = self.jobs.values().filter(|job| job.graph.is_none());
-            if proofs.count() >= MAX_JOBS || segments == 0 {
+            if proofs.count() >= MAX_JOBS || groups == 0 {
                 effects.push(Effect::FailJob {
                     job,
                     failure: JobFailure::TooMany(MAX_JOBS),
@@ -33,7 +33,7 @@ impl State {
             }
             let number = self.next_job_number;
             self.next_job_number += 1;
-            self.jobs.insert(job, Job::new(job, model, spec, segments));
+            self.jobs.insert(job, Job::new(job, model, spec, groups));
             self.queue.push(job);
             // The worker set holds the nodes that may work on this job.
             self.init_worker_set(job);
@@ -42,7 +42,7 @@ impl State {
                 number,
                 model,
                 spec,
-                segments,
+                groups,
             }));
             self.record_job_requirements(job, effects);
             // Generating the job's text may already have produced its forward results.

@@ -13,7 +13,7 @@ use obelysk_net::engine::WorkKind;
 use crate::inconsistency::Inconsistency;
 use crate::types::{NodeId, Work};
 
-/// Rank of a node that has no unfinished items on its assigned segments. Any other node's rank is
+/// Rank of a node that has no unfinished items on its assigned groups. Any other node's rank is
 /// the code of its earliest unfinished kind of work (forward 0, commit 1, prove 2, open 3, joint
 /// 4), so a lower rank means more urgent work.
 pub(super) const NO_WORK_RANK: u8 = u8::MAX;
@@ -47,7 +47,7 @@ impl Phase {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) phase: Phase,
-    /// The node that the item's segment is assigned to.
+    /// The node that the item's group is assigned to.
     pub(super) assigned_node: Option<NodeId>,
     /// Set if the item may have to run elsewhere than on its assigned node: there is no such node,
     /// the item failed there, the node lacks the memory, or the item is disputed.
@@ -144,7 +144,7 @@ impl Agenda {
     }
 
     /// Returns the node's rank: the code of the earliest kind of work that is unfinished on its
-    /// assigned segments.
+    /// assigned groups.
     pub(super) fn rank(&self, node: NodeId) -> u8 {
         self.unfinished
             .get(&node)

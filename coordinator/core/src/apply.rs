@@ -145,8 +145,8 @@ impl State {
                 job,
                 model,
                 spec,
-                segments,
-            } => self.on_job_submitted(job, model, spec, segments, &mut effects),
+                groups,
+            } => self.on_job_submitted(job, model, spec, groups, &mut effects),
             Input::Forget { job } => {
                 if self.ended_jobs.remove(&job) {
                     effects.push(Effect::Record(Fact::Forgotten { job }));

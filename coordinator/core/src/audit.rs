@@ -50,8 +50,8 @@ impl State {
 
     fn audit_job(&self, id: JobId, job: &Job) -> Result<(), Inconsistency> {
         for kind in WorkKind::OF_GROUP {
-            let accepted = (0..job.segments)
-                .filter(|segment| job.accepted(kind, *segment).is_some())
+            let accepted = (0..job.groups)
+                .filter(|group| job.accepted(kind, *group).is_some())
                 .count();
             if accepted != job.accepted_count(kind) as usize {
                 return Err(Inconsistency::ResultCount {

@@ -1,4 +1,4 @@
-//! Chooses the node for a work item: the node assigned to its segment, or else an idle node with no
+//! Chooses the node for a work item: the node assigned to its group, or else an idle node with no
 //! more urgent work of its own (work stealing). A disputed item goes to the referee (the
 //! coordinator's own prover) if there is one, or else to an uninvolved node.
 //!
@@ -68,6 +68,8 @@ impl State {
             has_untried_node: true,
             max_failures: 0,
         };
+        // Either party to a dispute may be the one that lies, so a third must repeat the item: the
+        // referee if there is one, or else another node.
         if let Some(dispute) = &item.dispute {
             if let Some(referee) = self.referee(job) {
                 return if referee.running_epoch.is_none() {
@@ -81,6 +83,8 @@ impl State {
                 .dispute_parties
                 .extend(job.suspect_result(work).map(|(_, author)| author));
             if usable.is_subset(&context.dispute_parties) {
+                // A third node may be only briefly away, so the dispute waits for it, but not for
+                // ever.
                 let should_wait = self.now_ms.saturating_sub(dispute.since_ms)
                     < self.dispute_wait_ms()
                     && self.expected_candidates(&context).next().is_some();
@@ -101,6 +105,8 @@ impl State {
         if !context.has_untried_node && self.awaits_second_opinion(&context) {
             return Choice::WaitForNode;
         }
+        // Only the nodes with the fewest failures stay eligible, so that one faulty node cannot use
+        // up all attempts.
         context.max_failures = item
             .failures
             .iter()
@@ -113,6 +119,8 @@ impl State {
                 self.choose_task_node(job, graph, work, |node| self.is_eligible(&context, node));
             return node.map_or(Choice::WaitForNode, Choice::Node);
         }
+        // The assigned node comes first, because another may have to load the weights and commit
+        // again.
         let assigned = self.eligible_assigned_node(&context);
         if let Some(assigned) = assigned {
             if job.workers.is_free(assigned) {
@@ -165,7 +173,7 @@ impl State {
         };
         if item.dispute.is_none() && !item.was_tried() {
             // Fast path for the common case, which does not consider other nodes.
-            let assigned = job.assigned_node(work.segment).filter(|assigned| {
+            let assigned = job.assigned_node(work.group).filter(|assigned| {
                 job.workers.usable().contains(assigned)
                     && self.has_memory_for(id, job, work, *assigned)
             });
@@ -201,7 +209,7 @@ impl State {
     fn eligible_assigned_node(&self, context: &ChoiceContext<'_>) -> Option<NodeId> {
         context
             .job
-            .assigned_node(context.work.segment)
+            .assigned_node(context.work.group)
             .filter(|assigned| self.is_eligible(context, *assigned))
     }
 
@@ -244,11 +252,11 @@ impl State {
     }
 
     /// Returns the factor by which an item takes longer on a node other than the assigned one,
-    /// which has already committed to the segment's values and caches them.
+    /// which has already committed to the group's values and caches them.
     ///
     /// Committing takes about 0.7 times as long as proving.
     /// A node that steals a commit must
-    /// also prove the segment. If it has work of its own (see its rank), that proof is delayed or
+    /// also prove the group. If it has work of its own (see its rank), that proof is delayed or
     /// another node redoes the commit. There is no penalty while the assigned node works on another
     /// job, since that can take arbitrarily long.
     pub(super) fn steal_penalty(
@@ -272,7 +280,7 @@ impl State {
     }
 
     /// Returns the fastest idle node that may steal an item that its assigned node cannot take now.
-    /// It prefers the node that last worked on the segment, then nodes that have the segment's
+    /// It prefers the node that last worked on the group, then nodes that have the group's
     /// weights.
     fn choose_stealer(
         &self,
@@ -281,11 +289,7 @@ impl State {
     ) -> Option<NodeId> {
         let job = context.job;
         let work = context.work;
-        if let Some(last_node) = self
-            .fleet
-            .last_node
-            .get(&(job.model, work.segment))
-            .copied()
+        if let Some(last_node) = self.fleet.last_node.get(&(job.model, work.group)).copied()
             && job.workers.is_free(last_node)
             && self.is_eligible(context, last_node)
             && self.may_steal(context.id, job, work, last_node, assigned)
@@ -319,7 +323,7 @@ impl State {
         let has_weights = |node: NodeId| {
             self.fleet
                 .weights
-                .download_delay_ms(node, job.model, work.segment)
+                .download_delay_ms(node, job.model, work.group)
                 == 0
         };
         let is_worth_fetching_to = |node: NodeId| {
@@ -454,7 +458,7 @@ mod tests {
                 job,
                 model: MODEL,
                 spec: BlobRef::of(&job.0),
-                segments: 1,
+                groups: 1,
             });
         }
 

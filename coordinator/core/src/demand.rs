@@ -153,7 +153,7 @@ impl Costs {
     pub fn time_left_ms(&self, job: &JobView, nodes: usize) -> Option<u64> {
         let mut remaining_ms = 0_u64;
         for kind in WorkKind::OF_GROUP {
-            let items = u64::from(job.segments.saturating_sub(job.accepted(kind)));
+            let items = u64::from(job.groups.saturating_sub(job.accepted(kind)));
             if items == 0 {
                 continue;
             }
@@ -161,14 +161,14 @@ impl Costs {
             let parallelism = if kind == WorkKind::Forward {
                 1
             } else {
-                (nodes as u64).clamp(1, u64::from(job.segments.max(1)))
+                (nodes as u64).clamp(1, u64::from(job.groups.max(1)))
             };
             let mut total_ms = 0_u64;
-            for segment in 0..job.segments {
-                let item_ms = self.predict(job, Work::new(kind, segment), |cost| cost.wall_ms)?;
+            for group in 0..job.groups {
+                let item_ms = self.predict(job, Work::new(kind, group), |cost| cost.wall_ms)?;
                 total_ms = total_ms.saturating_add(item_ms);
             }
-            let mean_ms = total_ms / u64::from(job.segments);
+            let mean_ms = total_ms / u64::from(job.groups);
             remaining_ms =
                 remaining_ms.saturating_add(items.div_ceil(parallelism).saturating_mul(mean_ms));
         }
@@ -224,9 +224,9 @@ impl Demand {
         let mut demand = Self::default();
         for job in &view.jobs {
             let mut has_unmeasured_item = false;
-            let mut open_segments = BTreeSet::new();
+            let mut open_groups = BTreeSet::new();
             for item in job.items.iter().filter(needs_node) {
-                open_segments.insert(item.work.segment);
+                open_groups.insert(item.work.group);
                 match costs.predict(job, item.work, |cost| cost.core_us) {
                     Some(core_us) => {
                         demand.queued_core_us = demand.queued_core_us.saturating_add(core_us)
@@ -235,7 +235,7 @@ impl Demand {
                 }
             }
             demand.unmeasured_jobs += u32::from(has_unmeasured_item);
-            demand.parallel = demand.parallel.saturating_add(open_segments.len() as u32);
+            demand.parallel = demand.parallel.saturating_add(open_groups.len() as u32);
         }
         demand
     }
@@ -390,10 +390,10 @@ mod tests {
         settle_ms: 1000,
     };
 
-    fn job(model: u8, segments: u32, done: usize) -> JobView {
+    fn job(model: u8, groups: u32, done: usize) -> JobView {
         let works = WorkKind::ALL
             .into_iter()
-            .flat_map(|kind| (0..segments).map(move |segment| Work::new(kind, segment)));
+            .flat_map(|kind| (0..groups).map(move |group| Work::new(kind, group)));
         let state = |i| {
             if i < done {
                 ItemState::Accepted { node: NodeId(1) }
@@ -410,7 +410,7 @@ mod tests {
         JobView {
             job: JobId([model; 32]),
             model: [model; 32],
-            segments,
+            groups,
             items: items.collect(),
             challenged: false,
             finishing: false,
@@ -474,7 +474,7 @@ mod tests {
             ],
             [1, 3, 4]
         );
-        // Nodes beyond the number of segments would be idle, however much work there is.
+        // Nodes beyond the number of groups would be idle, however much work there is.
         assert_eq!(demand.nodes(1, &POLICY), 6);
         // Accepted items no longer count, and measurements of another model are not used.
         let demand = Demand::of(
@@ -510,7 +510,7 @@ mod tests {
                 }
             ),
             6,
-            "one for each segment at most"
+            "one for each group at most"
         );
         assert_eq!(nodes(&queue, 3, POLICY), 8);
         assert_eq!(nodes(&queue, 3, ScalePolicy { max: 7, ..POLICY }), 7);

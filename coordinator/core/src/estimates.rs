@@ -75,7 +75,7 @@ impl State {
                     let (model, work) = sample.key;
                     self.fleet
                         .weights
-                        .mark_resident(sample.node, model, work.segment);
+                        .mark_resident(sample.node, model, work.group);
                     // Re-evaluate whether it pays for other nodes to download the weights.
                     self.reconsider_fetches(model);
                     self.jobs
@@ -135,10 +135,10 @@ impl State {
                 self.fleet.pending_samples.remove(&epoch);
             }
         }
-        if self.fleet.segment_peak_bytes.len() > 2 * self.jobs.len() + 1 {
+        if self.fleet.group_peak_bytes.len() > 2 * self.jobs.len() + 1 {
             let last_sized_job = self.fleet.last_sized_job;
             self.fleet
-                .segment_peak_bytes
+                .group_peak_bytes
                 .retain(|job, _| self.jobs.contains_key(job) || Some(*job) == last_sized_job);
         }
         if self.fleet.last_node.len() > MAX_COSTS {

@@ -62,8 +62,8 @@ pub enum Fact {
         model: [u8; 32],
         /// The job's specification.
         spec: BlobRef,
-        /// Number of segments.
-        segments: u32,
+        /// Number of layer groups.
+        groups: u32,
     },
     /// A result was accepted.
     Accepted {
@@ -93,7 +93,7 @@ pub enum Fact {
     Challenged {
         /// The job's id.
         job: JobId,
-        /// The results of all commit items, by segment.
+        /// The results of all commit items, by group.
         commits: Vec<BlobRef>,
         /// The blob that contains the challenge.
         extra: BlobRef,
@@ -139,7 +139,7 @@ pub enum Fact {
         job: JobId,
         /// Priority from 0 to 9.
         priority: u8,
-        /// Memory that each segment needs, in bytes.
+        /// Memory that each group needs, in bytes.
         peak_bytes: Vec<u64>,
     },
     /// A machine's calibration result. It affects only scheduling, never correctness.

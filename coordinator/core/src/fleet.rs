@@ -12,7 +12,7 @@ use crate::types::{JobId, NodeId, Work};
 use crate::weights::WeightLocations;
 
 /// Maximum numbers of machines and of item costs that are tracked: more machines than any cluster
-/// has, and the items of 1,000 models of 16 segments.
+/// has, and the items of 1,000 models of 16 groups.
 const MAX_MACHINES: usize = 10_000;
 pub(super) const MAX_COSTS: usize = 65_536;
 /// Number of recent durations tracked per kind of work. The window is short so that changes show
@@ -59,12 +59,12 @@ pub(super) struct Fleet {
     /// Reported costs of the results that are being checked, by epoch (the unique number of their
     /// lease).
     pub(super) pending_samples: BTreeMap<u64, CostSample>,
-    /// The node that last worked on each segment, and therefore has its weights.
+    /// The node that last worked on each group, and therefore has its weights.
     pub(super) last_node: BTreeMap<([u8; 32], u32), NodeId>,
-    /// The segments whose weights each node has, for models that nodes download on demand.
+    /// The groups whose weights each node has, for models that nodes download on demand.
     pub(super) weights: WeightLocations,
-    /// Peak memory of each segment of a job, as estimated from the model's dimensions.
-    pub(super) segment_peak_bytes: BTreeMap<JobId, Vec<u64>>,
+    /// Peak memory of each group of a job, as estimated from the model's dimensions.
+    pub(super) group_peak_bytes: BTreeMap<JobId, Vec<u64>>,
     /// Time at which each model's cost estimates were last recorded.
     pub(super) recorded_ms: BTreeMap<[u8; 32], u64>,
     /// Rate limiters for recording machines and job sizes.
@@ -170,7 +170,7 @@ impl Fleet {
 
     pub(super) fn set_job_sizes(&mut self, job: JobId, peak_bytes: Vec<u64>) {
         self.last_sized_job = Some(job);
-        self.segment_peak_bytes.insert(job, peak_bytes);
+        self.group_peak_bytes.insert(job, peak_bytes);
     }
 
     /// Returns the speed of one of the node's cores, where the reference core has
@@ -222,7 +222,7 @@ impl Fleet {
         Some(scale(core_us, measured_estimate_us, estimate_us).max(1))
     }
 
-    /// Returns the mean cost of a kind of work over the model's measured segments.
+    /// Returns the mean cost of a kind of work over the model's measured groups.
     pub(super) fn mean_cost(&self, model: [u8; 32], kind: WorkKind) -> Option<u64> {
         let sum = self.cost_sums.get(&(model, kind))?;
         u64::try_from(sum.core_us.checked_div(u128::from(sum.count))?).ok()
@@ -232,9 +232,9 @@ impl Fleet {
     /// observed peak (possibly from a smaller job), else 0.
     pub(super) fn required_memory(&self, job: JobId, model: [u8; 32], work: Work) -> u64 {
         let estimated = self
-            .segment_peak_bytes
+            .group_peak_bytes
             .get(&job)
-            .and_then(|sizes| sizes.get(work.segment as usize))
+            .and_then(|sizes| sizes.get(work.group as usize))
             .copied()
             .unwrap_or(0);
         let observed = self
@@ -353,7 +353,7 @@ impl Fleet {
                     peak_bytes,
                 },
             );
-            self.last_node.insert((key.0, key.1.segment), node);
+            self.last_node.insert((key.0, key.1.group), node);
         }
         let reference_ms = wall_ms.saturating_mul(self.speed(node, cores)) / REFERENCE_CORE_SPEED;
         let durations = self.durations.entry((key.0, key.1.kind)).or_default();

@@ -52,7 +52,7 @@ impl State {
                     .is_some_and(|item| item.dispute.is_none() && !item.was_tried_by(*other))
         };
         self.exceeds_gpu(id, job, work, node)
-            && job.assigned_node(work.segment) != Some(node)
+            && job.assigned_node(work.group) != Some(node)
             && job.workers.usable().iter().any(is_better)
     }
 

@@ -87,12 +87,12 @@ mod tests {
         state
     }
 
-    fn submit(state: &mut State, segments: u32) -> Vec<Effect> {
+    fn submit(state: &mut State, groups: u32) -> Vec<Effect> {
         let job = Input::JobSubmitted {
             job: JOB,
             model: MODEL,
             spec: BlobRef::of(b"spec"),
-            segments,
+            groups,
         };
         let effects = state.apply(0, job);
         assert_eq!(state.audit(), Ok(()));

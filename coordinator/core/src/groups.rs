@@ -17,7 +17,7 @@ impl State {
     #[must_use]
     pub fn checks_states(&self, job: JobId, work: Work) -> bool {
         self.jobs.get(&job).is_none_or(|job| {
-            let mut own_boundaries = job.contested.range(work.segment..=work.segment + 1);
+            let mut own_boundaries = job.contested.range(work.group..=work.group + 1);
             // If the states started a dispute, a piece that is accepted without them would get the honest
             // reporter quarantined.
             let is_disputed = job
@@ -32,7 +32,7 @@ impl State {
     /// piece of `group` does not continue from the one before it. Both are then checked again.
     pub fn contest_boundary(&mut self, job: JobId, group: u32) {
         if let Some(job) = self.jobs.get_mut(&job).filter(|job| job.is_finishing) {
-            job.newly_contested = Some(group).filter(|group| (1..job.segments).contains(group));
+            job.newly_contested = Some(group).filter(|group| (1..job.groups).contains(group));
         }
     }
 
@@ -72,7 +72,7 @@ impl Job {
     pub(super) fn contradicts_own_commit(&self, work: Work, result: &ResultRecord) -> bool {
         work.kind == WorkKind::Forward
             && self
-                .accepted(WorkKind::Commit, work.segment)
+                .accepted(WorkKind::Commit, work.group)
                 .is_some_and(|commit| {
                     commit.node == result.node
                         && commit.needs.inputs == result.needs.inputs

@@ -71,7 +71,7 @@ impl State {
     }
 
     /// Marks the leases that have run for too long as late. A late node is suspended until it
-    /// reports, and its segments are reassigned.
+    /// reports, and its groups are reassigned.
     pub(super) fn mark_late_leases(&mut self) {
         let lease_ms = self.policy.lease_ms;
         let is_late = |lease: &Lease| {
@@ -92,7 +92,7 @@ impl State {
                 return elapsed_ms > self.lease_periods_ms(LATE_LEASES);
             }
             let timeout_ms = self.straggler_timeout_ms(job, lease.work, self.speed(lease.node), 0);
-            // The node may have taken over the segment, or evicted its committed values.
+            // The node may have taken over the group, or evicted its committed values.
             let redo_ms = self.redo_ms(job, lease.work, lease.node).saturating_mul(2);
             elapsed_ms
                 > timeout_ms
@@ -227,7 +227,7 @@ impl State {
         let has_weights = |node: NodeId| {
             self.fleet
                 .weights
-                .download_delay_ms(node, job.model, work.segment)
+                .download_delay_ms(node, job.model, work.group)
                 == 0
         };
         let with_weights = idle
@@ -261,7 +261,7 @@ impl State {
         match self
             .fleet
             .weights
-            .download_delay_ms(node, job.model, work.segment)
+            .download_delay_ms(node, job.model, work.group)
         {
             0 => timeout_ms,
             _ if latest_lease.is_some_and(Lease::is_loading) => self
@@ -274,7 +274,7 @@ impl State {
     /// Returns the time after which an item counts as a straggler for a node of this speed: twice
     /// the time that node would need, doubled again for each earlier hedge.
     fn straggler_timeout_ms(&self, job: &Job, work: Work, speed: u64, hedges: u32) -> u64 {
-        // Segments and texts differ in size, so scale by their cost where it is known.
+        // Groups and texts differ in size, so scale by their cost where it is known.
         let mean = self
             .fleet
             .mean_cost(job.model, work.kind)

@@ -16,7 +16,7 @@ pub(crate) struct JobEstimates(pub(crate) BTreeMap<JobId, Vec<ItemEstimates>>);
 impl JobEstimates {
     /// Returns the estimate of one item, in microseconds.
     pub(crate) fn item_us(&self, job: JobId, work: Work) -> Option<u64> {
-        self.0.get(&job)?.get(work.segment as usize)?.of(work.kind)
+        self.0.get(&job)?.get(work.group as usize)?.of(work.kind)
     }
 }
 

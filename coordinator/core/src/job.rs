@@ -1,4 +1,4 @@
-//! The scheduler's state for one job: its work items, challenge, segment assignments and resource
+//! The scheduler's state for one job: its work items, challenge, group assignments and resource
 //! usage. Node state is tracked elsewhere.
 //!
 //! An *epoch* is the unique number of a lease.
@@ -135,10 +135,10 @@ pub(super) struct Challenge {
 pub(super) enum ForwardSource {
     /// The results come from ordinary forward items.
     WorkItems,
-    /// The results came from the stages. Each stage commits to its own segments, so a stage that
+    /// The results came from the stages. Each stage commits to its own groups, so a stage that
     /// lies consistently is never contradicted. The nodes that restore a link's states count as stages.
     Stages,
-    /// The results came from the stages, the head segment rejected the text, and every segment is
+    /// The results came from the stages, the last group rejected the text, and every group is
     /// being committed again by another node.
     CrossCheckedStages {
         /// The first lease that was granted after the rejection.
@@ -161,7 +161,7 @@ pub(super) struct Job {
     /// The blob that contains the job's specification.
     pub(super) spec: BlobRef,
     /// Number of layer groups.
-    pub(super) segments: u32,
+    pub(super) groups: u32,
     /// Set if the job compresses or registers. It then has no model, specification or groups.
     pub(super) graph: Option<Box<Graph>>,
     /// The groups whose piece did not continue from the one before it.
@@ -172,7 +172,7 @@ pub(super) struct Job {
     /// every change is tracked.
     pub(super) items: BTreeMap<Work, Item>,
     challenge: Option<Challenge>,
-    /// Number of segments whose accepted commit is the one that the challenge was drawn from.
+    /// Number of layer groups whose accepted commit is the one that the challenge was drawn from.
     commits_in_challenge: u32,
     /// Number of accepted items of each kind.
     accepted_counts: [u32; WorkKind::EVERY.len()],
@@ -182,7 +182,7 @@ pub(super) struct Job {
     pub(super) awaits_model: bool,
     /// Whether the checker is assembling the proof.
     pub(super) is_finishing: bool,
-    /// The assigned (preferred) node of each segment.
+    /// The assigned (preferred) node of each group.
     assigned_nodes: BTreeMap<u32, NodeId>,
     /// Nodes excluded from this job after a dispute that no third party could settle.
     pub(super) excluded_nodes: BTreeSet<NodeId>,
@@ -203,10 +203,10 @@ pub(super) struct Job {
     pub(super) agenda: Agenda,
     /// The nodes that may work on this job.
     pub(super) workers: WorkerSet,
-    /// Set if segments must be assigned to nodes again.
+    /// Set if groups must be assigned to nodes again.
     pub(super) needs_planning: bool,
-    /// Set if some segments were left without an assigned node.
-    pub(super) has_unassigned_segments: bool,
+    /// Set if some groups were left without an assigned node.
+    pub(super) has_unassigned_groups: bool,
     /// Set if the model's placement has changed, and some layer groups may have yet to follow it.
     pub(super) is_behind_placement: bool,
     /// Set if the job has changed since the last check for steps that need no node.
@@ -215,7 +215,7 @@ pub(super) struct Job {
     /// `is_awaits_cache_valid` is set.
     pub(super) awaits_busy_node: bool,
     pub(super) is_awaits_cache_valid: bool,
-    /// Set if the job's segments are expensive to move to another node.
+    /// Set if the job's groups are expensive to move to another node.
     pub(super) is_costly_to_move: bool,
     /// Items whose agenda entries may be out of date.
     changed_items: BTreeSet<Work>,
@@ -228,17 +228,17 @@ pub(super) struct Job {
 }
 
 impl Job {
-    pub(super) fn new(id: JobId, model: [u8; 32], spec: BlobRef, segments: u32) -> Self {
+    pub(super) fn new(id: JobId, model: [u8; 32], spec: BlobRef, groups: u32) -> Self {
         let works = || {
             WorkKind::OF_GROUP
                 .into_iter()
-                .flat_map(move |kind| (0..segments).map(move |segment| Work::new(kind, segment)))
+                .flat_map(move |kind| (0..groups).map(move |group| Work::new(kind, group)))
         };
         Self {
             id,
             model,
             spec,
-            segments,
+            groups,
             graph: None,
             contested: BTreeSet::new(),
             newly_contested: None,
@@ -261,7 +261,7 @@ impl Job {
             agenda: Agenda::default(),
             workers: WorkerSet::default(),
             needs_planning: true,
-            has_unassigned_segments: true,
+            has_unassigned_groups: true,
             is_behind_placement: false,
             needs_advance: true,
             awaits_busy_node: false,
@@ -313,7 +313,7 @@ impl Job {
         self.changed_items = self.items.keys().copied().collect();
     }
 
-    /// Returns whether the job's agenda or segment assignments need updating.
+    /// Returns whether the job's agenda or group assignments need updating.
     pub(super) fn needs_refresh(&self, now_ms: u64) -> bool {
         self.needs_planning
             || !self.changed_items.is_empty()
@@ -338,21 +338,21 @@ impl Job {
     }
 
     /// Returns the accepted result of an item.
-    pub(super) fn accepted(&self, kind: WorkKind, segment: u32) -> Option<&ResultRecord> {
-        self.items.get(&Work::new(kind, segment))?.accepted.as_ref()
+    pub(super) fn accepted(&self, kind: WorkKind, group: u32) -> Option<&ResultRecord> {
+        self.items.get(&Work::new(kind, group))?.accepted.as_ref()
     }
 
-    pub(super) fn output(&self, kind: WorkKind, segment: u32) -> Option<BlobRef> {
-        self.accepted(kind, segment).map(|record| record.output)
+    pub(super) fn output(&self, kind: WorkKind, group: u32) -> Option<BlobRef> {
+        self.accepted(kind, group).map(|record| record.output)
     }
 
-    /// Returns all accepted results of a kind in segment order, or `None` while any is missing.
+    /// Returns all accepted results of a kind in group order, or `None` while any is missing.
     pub(super) fn outputs(&self, kind: WorkKind) -> Option<Vec<BlobRef>> {
-        if self.accepted_count(kind) < self.segments {
+        if self.accepted_count(kind) < self.groups {
             return None;
         }
-        (0..self.segments)
-            .map(|segment| self.output(kind, segment))
+        (0..self.groups)
+            .map(|group| self.output(kind, group))
             .collect()
     }
 
@@ -386,7 +386,7 @@ impl Job {
         let adjust = |count: &mut u32| *count = if is_added { *count + 1 } else { *count - 1 };
         adjust(&mut self.accepted_counts[work.kind.code() as usize]);
         let is_in_challenge =
-            |challenge: &Challenge| challenge.commits.get(work.segment as usize) == Some(&output);
+            |challenge: &Challenge| challenge.commits.get(work.group as usize) == Some(&output);
         if work.kind == WorkKind::Commit && self.challenge.as_ref().is_some_and(is_in_challenge) {
             adjust(&mut self.commits_in_challenge);
         }
@@ -426,16 +426,16 @@ impl Job {
             .challenge
             .as_ref()
             .map_or(&[][..], |challenge| &challenge.commits);
-        let matching = (0..self.segments)
+        let matching = (0..self.groups)
             .zip(commits)
-            .filter(|(segment, commit)| self.output(WorkKind::Commit, *segment) == Some(**commit));
+            .filter(|(group, commit)| self.output(WorkKind::Commit, *group) == Some(**commit));
         self.commits_in_challenge = u32::try_from(matching.count()).unwrap_or(u32::MAX);
     }
 
     /// Returns the challenge, provided that it was drawn from the currently accepted commits.
     pub(super) fn current_challenge(&self) -> Option<BlobRef> {
-        let is_settled = self.accepted_count(WorkKind::Forward) == self.segments
-            && self.commits_in_challenge == self.segments;
+        let is_settled = self.accepted_count(WorkKind::Forward) == self.groups
+            && self.commits_in_challenge == self.groups;
         self.challenge
             .as_ref()
             .filter(|_| is_settled)
@@ -446,22 +446,22 @@ impl Job {
     /// redone, a commit built on its old result is still accepted and must not be used for a
     /// challenge.
     pub(super) fn settled_commits(&self) -> Option<Vec<BlobRef>> {
-        if self.accepted_count(WorkKind::Forward) < self.segments {
+        if self.accepted_count(WorkKind::Forward) < self.groups {
             return None;
         }
         self.outputs(WorkKind::Commit)
     }
 
-    pub(super) fn assigned_node(&self, segment: u32) -> Option<NodeId> {
-        self.assigned_nodes.get(&segment).copied()
+    pub(super) fn assigned_node(&self, group: u32) -> Option<NodeId> {
+        self.assigned_nodes.get(&group).copied()
     }
 
-    /// Assigns a segment to a node.
-    pub(super) fn assign_segment(&mut self, segment: u32, node: NodeId) {
-        if self.assigned_nodes.insert(segment, node) != Some(node) {
+    /// Assigns a group to a node.
+    pub(super) fn assign_group(&mut self, group: u32, node: NodeId) {
+        if self.assigned_nodes.insert(group, node) != Some(node) {
             WorkKind::OF_GROUP
                 .into_iter()
-                .for_each(|kind| self.touch(Work::new(kind, segment)));
+                .for_each(|kind| self.touch(Work::new(kind, group)));
         }
     }
 

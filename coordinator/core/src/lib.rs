@@ -9,9 +9,8 @@
 //! - A result counts only for the inputs that it was computed from.
 //! - A node is quarantined only for a result that arrived intact and is wrong.
 //!
-//! A proof has a forward, a commit and a prove item for each layer group. The wire and the log number
-//! groups as *segments*. Forward results (hidden states) are trusted until the group's commit, which
-//! recomputes them, contradicts them.
+//! A proof has a forward, a commit and a prove item for each layer group. Forward results (hidden
+//! states) are trusted until the group's commit, which recomputes them, contradicts them.
 //!
 //! A job that compresses or registers has items of the kind `Task`, for the steps of its graph (`task_graph`).
 //! Their results are checked by a vote, or by the coordinator's verifier.

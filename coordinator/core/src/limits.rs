@@ -12,7 +12,7 @@ pub(crate) const MAX_OUT_OF_MEMORY: usize = 2;
 /// Number of unsettled disputes that a job tolerates. Each one excludes a node, and more would mean
 /// that there is no honest majority.
 pub(crate) const MAX_TIES: u32 = 16;
-/// Maximum number of proofs in progress. Each keeps a few blobs per segment in memory.
+/// Maximum number of proofs in progress. Each keeps a few blobs per group in memory.
 pub const MAX_JOBS: usize = 256;
 /// Maximum number of open jobs of tasks. The server admits [`MAX_JOBS`], and the rest is for jobs that have
 /// ended and are about to be closed.

@@ -64,8 +64,8 @@ impl State {
             false => (self.state_holders.get(&parent, self.now_ms)).map(<[NodeId]>::to_vec),
         };
         if let Some((job, nodes)) = self.jobs.get_mut(&id).zip(nodes) {
-            for (group, node) in (0..job.segments).zip(nodes) {
-                job.assign_segment(group, node);
+            for (group, node) in (0..job.groups).zip(nodes) {
+                job.assign_group(group, node);
             }
         }
     }
@@ -87,7 +87,7 @@ impl State {
             .map(|(node, _)| (node, 0))
             .collect();
         for job in self.jobs.values() {
-            let nodes = (0..job.segments).filter_map(|group| job.assigned_node(group));
+            let nodes = (0..job.groups).filter_map(|group| job.assigned_node(group));
             for node in nodes.collect::<BTreeSet<_>>() {
                 jobs_at.entry(node).and_modify(|jobs| *jobs += 1);
             }
@@ -139,7 +139,7 @@ impl State {
             return;
         };
         let author = |group| Some(job.accepted(WorkKind::Prove, group)?.node);
-        let Some(holders) = (0..job.segments).map(author).collect::<Option<Vec<_>>>() else {
+        let Some(holders) = (0..job.groups).map(author).collect::<Option<Vec<_>>>() else {
             return;
         };
         for text in link.parent.into_iter().chain([link.own]) {

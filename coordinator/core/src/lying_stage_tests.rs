@@ -12,15 +12,15 @@ use crate::state::State;
 use crate::types::{JobId, Needs, NodeId, Policy, Work};
 
 const MODEL: [u8; 32] = [7; 32];
-const SEGMENTS: u32 = 6;
-const HEAD: u32 = SEGMENTS - 1;
+const GROUPS: u32 = 6;
+const HEAD: u32 = GROUPS - 1;
 const LIAR: NodeId = NodeId(1);
 const NODES: [NodeId; 3] = [LIAR, NodeId(2), NodeId(3)];
 const TICK_MS: u64 = 100;
 /// Shorter than the wait of a dispute for a suspended node.
 const JOB_LIMIT_MS: u64 = 120_000;
 
-fn segment_output(input: Option<&BlobRef>, is_false: bool) -> BlobRef {
+fn group_output(input: Option<&BlobRef>, is_false: bool) -> BlobRef {
     let digest = input.map_or([0; 32], |input| input.digest);
     BlobRef::of(&[&digest[..], &[u8::from(is_false)]].concat())
 }
@@ -31,7 +31,7 @@ struct Simulation {
     now_ms: u64,
     /// Inputs by the time at which they arrive.
     pending: BTreeMap<u64, Vec<Input>>,
-    /// The stage of each segment, and the output that it uploads.
+    /// The stage of each group, and the output that it uploads.
     stages: Vec<(NodeId, BlobRef)>,
     /// Longest duration of an item that succeeds. Failures are quick.
     max_item_ms: u64,
@@ -46,11 +46,10 @@ impl Simulation {
         let first_cut = 1 + random.below(4);
         let second_cut = first_cut + 1 + random.below(u64::from(HEAD) - first_cut);
         let mut stages: Vec<(NodeId, BlobRef)> = Vec::new();
-        for segment in 0..u64::from(SEGMENTS) {
-            let node =
-                order[usize::from(segment >= first_cut) + usize::from(segment >= second_cut)];
+        for group in 0..u64::from(GROUPS) {
+            let node = order[usize::from(group >= first_cut) + usize::from(group >= second_cut)];
             let input = stages.last().map(|(_, output)| output);
-            stages.push((node, segment_output(input, node == LIAR)));
+            stages.push((node, group_output(input, node == LIAR)));
         }
         let mut state = State::new(Policy {
             lease_ms: 60_000,
@@ -90,7 +89,7 @@ impl Simulation {
         let input = needs.inputs.first();
         let is_text_right = self.stages[HEAD as usize].0 != LIAR
             && input == Some(&self.stages[HEAD as usize - 1].1);
-        if node == LIAR || (work.segment == HEAD && !is_text_right) {
+        if node == LIAR || (work.group == HEAD && !is_text_right) {
             let failed = Input::WorkFailed {
                 node,
                 epoch,
@@ -102,7 +101,7 @@ impl Simulation {
             let done = Input::WorkDone {
                 node,
                 epoch,
-                output: segment_output(input, false),
+                output: group_output(input, false),
                 core_us: 1000,
                 peak_bytes: 1,
             };
@@ -161,12 +160,12 @@ impl Simulation {
             .zip(NODES)
             .filter(|(_, node)| *node != LIAR)
         {
-            self.state.place_model(MODEL, vec![node; SEGMENTS as usize]);
+            self.state.place_model(MODEL, vec![node; GROUPS as usize]);
             let submitted = Input::JobSubmitted {
                 job,
                 model: MODEL,
                 spec: BlobRef::of(&job.0),
-                segments: SEGMENTS,
+                groups: GROUPS,
             };
             for effect in self.state.apply(self.now_ms, submitted) {
                 if let Effect::Assign { node, epoch, .. } = effect {
@@ -204,7 +203,7 @@ impl Simulation {
             job,
             model: MODEL,
             spec: BlobRef::of(&job.0),
-            segments: SEGMENTS,
+            groups: GROUPS,
         });
         let deadline_ms = self.now_ms + JOB_LIMIT_MS;
         while self.now_ms < deadline_ms {

@@ -360,7 +360,7 @@ mod tests {
     struct TestCluster(State, u64);
 
     impl TestCluster {
-        /// Creates a cluster with `nodes` nodes and one job of one segment. Also returns the node
+        /// Creates a cluster with `nodes` nodes and one job of one group. Also returns the node
         /// and epoch of the first lease.
         fn with_nodes(nodes: u32) -> (Self, (NodeId, u64)) {
             let mut cluster = Self(State::new(POLICY), 0);
@@ -369,7 +369,7 @@ mod tests {
                 job: JOB,
                 model: MODEL,
                 spec: BlobRef::of(b"spec"),
-                segments: 1,
+                groups: 1,
             };
             let first =
                 first_assignment(&cluster.apply(submitted)).expect("the first item is leased");

@@ -70,7 +70,7 @@ pub enum Input {
         /// Progress, from 0 to 1000.
         permille: u32,
     },
-    /// A node is downloading the segment's weights before it starts the work.
+    /// A node is downloading the group's weights before it starts the work.
     Loading {
         /// The reporting node.
         node: NodeId,
@@ -121,7 +121,7 @@ pub enum Input {
     CheckResult {
         /// The job's id.
         job: JobId,
-        /// The work item: a kind of work and a segment.
+        /// The work item: a kind of work and a group.
         work: Work,
         /// The lease the result came from.
         epoch: u64,
@@ -171,8 +171,8 @@ pub enum Input {
         model: [u8; 32],
         /// The blob that contains the job's specification.
         spec: BlobRef,
-        /// Its number of segments, at least 1.
-        segments: u32,
+        /// Its number of groups, at least 1.
+        groups: u32,
     },
     /// A node describes a lease that it held before it connected.
     NodeHolds {
@@ -182,7 +182,7 @@ pub enum Input {
         epoch: u64,
         /// The job's id.
         job: JobId,
-        /// The work item: a kind of work and a segment.
+        /// The work item: a kind of work and a group.
         work: Work,
         /// The engine inputs that the node is using.
         inputs: Vec<BlobRef>,
@@ -205,7 +205,7 @@ pub enum Input {
         job: JobId,
         /// Priority from 0 to 9; 9 gets the largest share.
         priority: u8,
-        /// Memory that each segment needs, in bytes; 0 or a missing entry means unknown.
+        /// Memory that each group needs, in bytes; 0 or a missing entry means unknown.
         peak_bytes: Vec<u64>,
     },
     /// An event of the jobs that compress or register.
@@ -230,7 +230,7 @@ pub enum Effect {
         job: JobId,
         /// The model's id.
         model: [u8; 32],
-        /// The work item: a kind of work and a segment.
+        /// The work item: a kind of work and a group.
         work: Work,
         /// The blob that contains the job's specification.
         spec: BlobRef,
@@ -278,7 +278,7 @@ pub enum Effect {
         node: NodeId,
         /// The job's id.
         job: JobId,
-        /// The work item: a kind of work and a segment.
+        /// The work item: a kind of work and a group.
         work: Work,
         /// The lease it came from.
         epoch: u64,
@@ -295,7 +295,7 @@ pub enum Effect {
         job: JobId,
         /// The blob that contains the job's specification.
         spec: BlobRef,
-        /// The results of all commit items, by segment.
+        /// The results of all commit items, by group.
         commits: Vec<BlobRef>,
     },
     /// Assemble the proof from all groups' pieces.

@@ -1,8 +1,8 @@
-//! Estimates the cost of moving a segment of a large model to another node, which must load the
-//! segment's weights and commit to it again.
+//! Estimates the cost of moving a group of a large model to another node, which must load the
+//! group's weights and commit to it again.
 //!
-//! For short items the estimate is skipped: a segment moves freely, and a placed layer group stays
-//! unless a [spare node](crate::spare_nodes) takes it.
+//! For short items the estimate is skipped: a group moves freely, but one that generation has placed
+//! stays unless a [spare node](crate::spare_nodes) takes it.
 
 use obelysk_net::engine::WorkKind;
 
@@ -11,7 +11,7 @@ use crate::job::Job;
 use crate::state::State;
 use crate::types::{JobId, NodeId, Work};
 
-/// A model counts as large if committing to a segment takes this many core-microseconds on average.
+/// A model counts as large if committing to a group takes this many core-microseconds on average.
 const MIN_LARGE_COMMIT_US: u64 = 10_000_000;
 /// The time assumed for loading a placed layer group elsewhere, until a download has been timed.
 /// Nodes load their own groups outside leases, so usually none has.
@@ -19,7 +19,7 @@ pub(super) const UNTIMED_GROUP_LOAD_MS: u64 = 60_000;
 
 impl State {
     /// Returns whether `node`, even if it must download the weights, would finish the item before
-    /// the segment's assigned node.
+    /// the group's assigned node.
     pub(super) fn is_worth_fetching(
         &self,
         id: JobId,
@@ -31,7 +31,7 @@ impl State {
         let fetch_ms = self
             .fleet
             .weights
-            .download_delay_ms(node, job.model, work.segment);
+            .download_delay_ms(node, job.model, work.group);
         if fetch_ms == 0 {
             return true;
         }
@@ -86,7 +86,7 @@ impl State {
         has_queued_items
     }
 
-    /// Returns whether `node` would finish an item before the segment's assigned node would,
+    /// Returns whether `node` would finish an item before the group's assigned node would,
     /// counting the cost of the move and both nodes' backlogs across all jobs.
     pub(super) fn is_move_worthwhile(
         &self,
@@ -119,7 +119,7 @@ impl State {
         self.placements.contains_key(&job.model)
     }
 
-    /// Returns the milliseconds until a node that has not worked on this segment of the job can
+    /// Returns the milliseconds until a node that has not worked on this group of the job can
     /// start the item.
     fn move_ms(&self, job: &Job, work: Work, node: NodeId) -> u64 {
         let untimed_ms = if self.has_placed_groups(job) {
@@ -129,18 +129,18 @@ impl State {
         };
         self.fleet
             .weights
-            .likely_download_delay_ms(node, job.model, work.segment)
+            .likely_download_delay_ms(node, job.model, work.group)
             .unwrap_or(untimed_ms)
             .saturating_add(self.redo_ms(job, work, node))
     }
 
-    /// Returns the milliseconds that a node new to the segment needs to repeat the items that
+    /// Returns the milliseconds that a node new to the group needs to repeat the items that
     /// `work` builds on; 0 for a small model.
     pub(super) fn redo_ms(&self, job: &Job, work: Work, node: NodeId) -> u64 {
         if !job.is_costly_to_move || work.kind != WorkKind::Prove {
             return 0;
         }
-        let commit = Work::new(WorkKind::Commit, work.segment);
+        let commit = Work::new(WorkKind::Commit, work.group);
         self.duration_ms(self.expected_us(job, commit), node)
     }
 
@@ -167,7 +167,7 @@ impl State {
     fn expected_us(&self, job: &Job, work: Work) -> u64 {
         let commit_us = || {
             self.fleet
-                .cost(job.id, job.model, Work::new(WorkKind::Commit, work.segment))
+                .cost(job.id, job.model, Work::new(WorkKind::Commit, work.group))
         };
         match work.kind {
             WorkKind::Prove if self.fleet.mean_cost(job.model, work.kind).is_none() => commit_us(),

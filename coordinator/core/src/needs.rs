@@ -24,11 +24,11 @@ impl Job {
         if self.graph.is_some() {
             return self.has_inputs(work).then_some(needs);
         }
-        if let Some(previous) = work.segment.checked_sub(1) {
+        if let Some(previous) = work.group.checked_sub(1) {
             needs.inputs.push(self.output(WorkKind::Forward, previous)?);
         }
         if work.kind >= WorkKind::Commit {
-            needs.against = Some(self.output(WorkKind::Forward, work.segment)?);
+            needs.against = Some(self.output(WorkKind::Forward, work.group)?);
         }
         if work.kind >= WorkKind::Prove {
             needs.extra = self.current_challenge()?;
@@ -42,8 +42,8 @@ impl Job {
             return graph.steps.wanted.contains(&work);
         }
         let has_state_after = |group| self.accepted(WorkKind::Forward, group).is_some();
-        work.segment.checked_sub(1).is_none_or(has_state_after)
-            && (work.kind < WorkKind::Commit || has_state_after(work.segment))
+        work.group.checked_sub(1).is_none_or(has_state_after)
+            && (work.kind < WorkKind::Commit || has_state_after(work.group))
             && (work.kind < WorkKind::Prove || self.current_challenge().is_some())
     }
 
@@ -54,8 +54,8 @@ impl Job {
             return Vec::new();
         }
         let same_group =
-            [WorkKind::Commit, WorkKind::Prove].map(|kind| Work::new(kind, work.segment));
-        let next_group = WorkKind::OF_GROUP.map(|kind| Work::new(kind, work.segment + 1));
+            [WorkKind::Commit, WorkKind::Prove].map(|kind| Work::new(kind, work.group));
+        let next_group = WorkKind::OF_GROUP.map(|kind| Work::new(kind, work.group + 1));
         same_group
             .into_iter()
             .chain(next_group)
@@ -63,16 +63,16 @@ impl Job {
             .collect()
     }
 
-    /// Returns the earlier result of the same segment that may be the real cause of an item's
+    /// Returns the earlier result of the same group that may be the real cause of an item's
     /// rejection, and that result's author.
     pub(super) fn suspect_result(&self, work: Work) -> Option<(Work, NodeId)> {
-        let same_segment = |kind| Work::new(kind, work.segment);
+        let same_group = |kind| Work::new(kind, work.group);
         let parent = match work.kind {
-            WorkKind::Commit => same_segment(WorkKind::Forward),
-            WorkKind::Prove => same_segment(WorkKind::Commit),
+            WorkKind::Commit => same_group(WorkKind::Forward),
+            WorkKind::Prove => same_group(WorkKind::Commit),
             _ => return None,
         };
-        Some((parent, self.accepted(parent.kind, parent.segment)?.node))
+        Some((parent, self.accepted(parent.kind, parent.group)?.node))
     }
 
     /// Drops an item's dispute if the item's inputs have changed since it was raised.
@@ -93,14 +93,14 @@ impl Job {
     /// Returns whether a later result confirms this accepted result, even though its author was
     /// caught cheating elsewhere.
     fn is_confirmed(&self, work: Work, author: NodeId) -> bool {
-        let segment = work.segment;
+        let group = work.group;
         match work.kind {
             // A commit recomputes the boundary, so another node's commit confirms it; the author's
             // own does not.
             WorkKind::Forward => self
-                .accepted(WorkKind::Commit, segment)
+                .accepted(WorkKind::Commit, group)
                 .is_some_and(|record| record.node != author),
-            WorkKind::Commit => self.accepted(WorkKind::Prove, segment).is_some(),
+            WorkKind::Commit => self.accepted(WorkKind::Prove, group).is_some(),
             // A piece is verified alone.
             WorkKind::Prove => true,
             _ => false,

@@ -12,7 +12,7 @@ use crate::types::{NodeId, Work};
 pub enum JobEvent {
     /// An item was accepted.
     Accepted {
-        /// The work item: a kind of work and a segment.
+        /// The work item: a kind of work and a group.
         work: Work,
         /// The node that computed it.
         node: NodeId,
@@ -23,18 +23,18 @@ pub enum JobEvent {
     },
     /// An accepted item was retracted and will be computed again.
     Redo {
-        /// The work item: a kind of work and a segment.
+        /// The work item: a kind of work and a group.
         work: Work,
         /// Reason for the retraction.
         reason: String,
     },
     /// All commits were accepted and the challenge was drawn.
     Challenged,
-    /// All segment results were accepted; the complete proof is being verified.
+    /// All group results were accepted; the complete proof is being verified.
     Finishing,
     /// A result contradicts an earlier one; a third party decides.
     Disputed {
-        /// The work item: a kind of work and a segment.
+        /// The work item: a kind of work and a group.
         work: Work,
         /// The node that reported the contradiction.
         node: NodeId,
@@ -43,7 +43,7 @@ pub enum JobEvent {
     },
     /// A node disconnected or its lease expired; its item is reassigned.
     Lost {
-        /// The work item: a kind of work and a segment.
+        /// The work item: a kind of work and a group.
         work: Work,
         /// The node's id.
         node: NodeId,
@@ -52,7 +52,7 @@ pub enum JobEvent {
     },
     /// A node reported a failure.
     Failed {
-        /// The work item: a kind of work and a segment.
+        /// The work item: a kind of work and a group.
         work: Work,
         /// The node's id.
         node: NodeId,
@@ -100,7 +100,7 @@ pub enum JobFailure {
          raise `lease_ms` if it is only slow"
     )]
     Lethal {
-        /// The work item: a kind of work and a segment.
+        /// The work item: a kind of work and a group.
         work: Work,
         /// Number of nodes lost.
         nodes: usize,
@@ -110,7 +110,7 @@ pub enum JobFailure {
     /// One item failed too often.
     #[error("{work} failed {times} times, last on {node}: {reason}")]
     Failing {
-        /// The work item: a kind of work and a segment.
+        /// The work item: a kind of work and a group.
         work: Work,
         /// Number of failures.
         times: usize,
@@ -138,7 +138,7 @@ pub enum JobFailure {
     TooLarge {
         /// Time that the job waited, in milliseconds.
         waited_ms: u64,
-        /// The work item: a kind of work and a segment.
+        /// The work item: a kind of work and a group.
         work: Work,
         /// Memory that the item needs, in bytes.
         needed: u64,
@@ -151,7 +151,7 @@ pub enum JobFailure {
          a node, or give the coordinator the model so that it can recompute the result"
     )]
     Undecidable {
-        /// The work item: a kind of work and a segment.
+        /// The work item: a kind of work and a group.
         work: Work,
     },
     /// The accepted results cannot be combined into a proof.

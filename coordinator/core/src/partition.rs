@@ -1,4 +1,4 @@
-//! Splits segments into contiguous runs over machines of different speeds, so that the last machine
+//! Splits groups into contiguous runs over machines of different speeds, so that the last machine
 //! finishes as early as possible. Pure, and uses only integer arithmetic.
 
 /// The speed and memory of one machine.
@@ -10,7 +10,7 @@ pub(super) struct Machine {
     pub(super) memory: u64,
 }
 
-/// The resource requirements of one segment.
+/// The resource requirements of one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Load {
     /// Amount of work.
@@ -19,15 +19,15 @@ pub(super) struct Load {
     pub(super) memory: u64,
 }
 
-/// Returns whether a segment fits in a machine's memory.
+/// Returns whether a group fits in a machine's memory.
 pub(super) const fn fits_in_memory(machine: Machine, load: Load) -> bool {
     machine.memory == 0 || load.memory <= machine.memory
 }
 
-/// Assigns each segment to a machine. Segments form contiguous runs in machine order, chosen so
+/// Assigns each group to a machine. Groups form contiguous runs in machine order, chosen so
 /// that the last machine finishes as early as that order allows (linear partition by bisection).
 ///
-/// A segment that does not fit in a machine's memory ends that machine's run. If it fits no later
+/// A group that does not fit in a machine's memory ends that machine's run. If it fits no later
 /// machine, it goes to the fastest machine that it fits, or gets `None` if there is no such
 /// machine.
 pub(super) fn partition(loads: &[Load], machines: &[Machine]) -> Vec<Option<usize>> {
@@ -63,22 +63,22 @@ pub(super) fn partition(loads: &[Load], machines: &[Machine]) -> Vec<Option<usiz
     assignments
 }
 
-/// Greedily builds runs that each take at most `time_limit`, which is scaled by `2^20`. Segments
+/// Greedily builds runs that each take at most `time_limit`, which is scaled by `2^20`. Groups
 /// that are left over get `None`.
 fn assign_runs(loads: &[Load], machines: &[Machine], time_limit: u128) -> Vec<Option<usize>> {
     let mut assignments = vec![None; loads.len()];
-    let mut next_segment = 0;
+    let mut next_group = 0;
     for (i, machine) in machines.iter().enumerate() {
         // Saturation is harmless: any capacity above the total load gives the same result.
         let capacity = time_limit.saturating_mul(u128::from(machine.speed.max(1)));
         let mut used: u128 = 0;
-        while let Some(load) = loads.get(next_segment) {
+        while let Some(load) = loads.get(next_group) {
             used += u128::from(load.cost) << 20;
             if used > capacity || !fits_in_memory(*machine, *load) {
                 break;
             }
-            assignments[next_segment] = Some(i);
-            next_segment += 1;
+            assignments[next_group] = Some(i);
+            next_group += 1;
         }
     }
     assignments
@@ -141,18 +141,18 @@ mod tests {
         let mut random = SplitMix64::new(7);
         let mut next = |bound| random.below(bound);
         for _ in 0..300 {
-            let segment_loads = loads(&(0..1 + next(7)).map(|_| 1 + next(50)).collect::<Vec<_>>());
+            let group_loads = loads(&(0..1 + next(7)).map(|_| 1 + next(50)).collect::<Vec<_>>());
             let fleet = machines(&(0..1 + next(3)).map(|_| 1 + next(20)).collect::<Vec<_>>());
-            let assignments = partition(&segment_loads, &fleet);
+            let assignments = partition(&group_loads, &fleet);
             assert!(
                 assignments.iter().all(Option::is_some) && assignments.is_sorted(),
-                "{segment_loads:?} {fleet:?} {assignments:?}"
+                "{group_loads:?} {fleet:?} {assignments:?}"
             );
-            let actual = makespan(&segment_loads, &fleet, &assignments);
-            let best = optimal_makespan(&segment_loads, &fleet);
+            let actual = makespan(&group_loads, &fleet, &assignments);
+            let best = optimal_makespan(&group_loads, &fleet);
             assert!(
                 actual <= best * 1.000_01,
-                "{segment_loads:?} {fleet:?}: {actual} where {best} is possible"
+                "{group_loads:?} {fleet:?}: {actual} where {best} is possible"
             );
         }
     }
@@ -167,8 +167,8 @@ mod tests {
                 .count(),
             1
         );
-        let mut segment_loads = loads(&[10; 4]);
-        segment_loads[2].memory = 100;
+        let mut group_loads = loads(&[10; 4]);
+        group_loads[2].memory = 100;
         let fleet = [
             Machine {
                 speed: 10,
@@ -179,8 +179,8 @@ mod tests {
                 memory: 200,
             },
         ];
-        assert_eq!(partition(&segment_loads, &fleet)[2], Some(1));
-        assert_eq!(partition(&segment_loads, &[fleet[0]])[2], None);
+        assert_eq!(partition(&group_loads, &fleet)[2], Some(1));
+        assert_eq!(partition(&group_loads, &[fleet[0]])[2], None);
         assert!(partition(&[], &fleet).is_empty());
         assert_eq!(
             partition(&loads(&[0, 0]), &machines(&[1, 1])),

@@ -70,7 +70,7 @@ impl State {
     ) {
         let previous_values = (
             self.shares.priority(job),
-            self.fleet.segment_peak_bytes.get(&job).cloned(),
+            self.fleet.group_peak_bytes.get(&job).cloned(),
         );
         self.shares.set_priority(job, priority);
         self.fleet.set_job_sizes(job, peak_bytes);
@@ -82,7 +82,7 @@ impl State {
         if previous_values
             != (
                 self.shares.priority(job),
-                self.fleet.segment_peak_bytes.get(&job).cloned(),
+                self.fleet.group_peak_bytes.get(&job).cloned(),
             )
         {
             self.record_job_requirements(job, effects);
@@ -102,16 +102,16 @@ impl State {
     /// Records a running job's priority and memory requirements, unless both are the defaults.
     pub(super) fn record_job_requirements(&mut self, job: JobId, effects: &mut Vec<Effect>) {
         let priority = self.shares.priority(job);
-        let Some(segments) = self.jobs.get(&job).map(|job| job.segments as usize) else {
+        let Some(groups) = self.jobs.get(&job).map(|job| job.groups as usize) else {
             return;
         };
         let mut peak_bytes = self
             .fleet
-            .segment_peak_bytes
+            .group_peak_bytes
             .get(&job)
             .cloned()
             .unwrap_or_default();
-        peak_bytes.truncate(segments);
+        peak_bytes.truncate(groups);
         let non_default = priority != DEFAULT_PRIORITY || !peak_bytes.is_empty();
         if non_default && self.fleet.rate_limits.1.try_acquire(job, self.now_ms) {
             effects.push(Effect::Record(Fact::Sized {
@@ -163,6 +163,7 @@ impl State {
 
     /// Restores the speeds, costs and priorities that earlier leaders recorded.
     pub(super) fn restore_estimates(&mut self, ledger: &Ledger, roster: &Roster) {
+        // Machines come first, because the results below are scaled by their speeds.
         for (key, calibration_us, memory_bytes) in ledger.machines() {
             let Some(node) = roster.number(key) else {
                 continue;
@@ -221,7 +222,7 @@ impl State {
                 );
                 self.fleet
                     .last_node
-                    .insert((open_job.model, work.segment), node);
+                    .insert((open_job.model, work.group), node);
             }
         }
     }
@@ -291,13 +292,13 @@ mod tests {
                 }
                 Effect::Assign {
                     node, epoch, work, ..
-                } if work.kind != WorkKind::Prove || work.segment == 0 => {
+                } if work.kind != WorkKind::Prove || work.group == 0 => {
                     let output = BlobRef::of(work.to_string().as_bytes());
                     Some(Input::WorkDone {
                         node,
                         epoch,
                         output,
-                        core_us: 4000 + u64::from(work.segment),
+                        core_us: 4000 + u64::from(work.group),
                         peak_bytes: 77,
                     })
                 }
@@ -323,12 +324,12 @@ mod tests {
         }
     }
 
-    fn submitted(job: JobId, segments: u32) -> Input {
+    fn submitted(job: JobId, groups: u32) -> Input {
         Input::JobSubmitted {
             job,
             model: MODEL,
             spec: BlobRef::of(b"spec"),
-            segments,
+            groups,
         }
     }
 
@@ -407,7 +408,7 @@ mod tests {
                 .required_memory(SECOND_JOB, MODEL, Work::new(WorkKind::Prove, 1)),
             6
         );
-        let commit = |segment| Work::new(WorkKind::Commit, segment);
+        let commit = |group| Work::new(WorkKind::Commit, group);
         assert_eq!(
             new_leader.fleet.cost(JobId([0; 32]), MODEL, commit(0)),
             cluster.state.fleet.cost(JobId([0; 32]), MODEL, commit(0))

@@ -1,5 +1,5 @@
 //! Feeds the results of distributed generation into the scheduler: the placement of a model's
-//! segments on nodes, and forward results that were computed before their job was submitted. A
+//! groups on nodes, and forward results that were computed before their job was submitted. A
 //! *stage* is a node that ran consecutive layers during generation.
 
 use obelysk_net::engine::WorkKind;
@@ -26,18 +26,18 @@ impl Job {
         }
     }
 
-    /// Returns whether the item is the commit of the head segment for a text that stages generated.
+    /// Returns whether the item is the commit of the last group for a text that stages generated.
     /// It fails on an honest node if one of them lied. So does every commit that compares restored
     /// states with a checkpoint.
     fn checks_text_of_stages(&self, work: Work) -> bool {
         self.forward_source != ForwardSource::WorkItems
             && work.kind == WorkKind::Commit
-            && (work.segment == self.segments - 1 || self.restores_states())
+            && (work.group == self.groups - 1 || self.restores_states())
     }
 
-    /// Returns whether the commits of all segments before this item's are accepted.
+    /// Returns whether the commits of all groups before this item's are accepted.
     fn has_commits_before(&self, work: Work) -> bool {
-        (0..work.segment).all(|segment| self.accepted(WorkKind::Commit, segment).is_some())
+        (0..work.group).all(|group| self.accepted(WorkKind::Commit, group).is_some())
     }
 
     /// Returns the node that is contradicted if another disagrees with the item's inputs.
@@ -46,8 +46,8 @@ impl Job {
     /// node answers for that, except a stage that chose the tokens from the same input.
     pub(super) fn accountable_node(&self, work: Work) -> Option<NodeId> {
         let (suspect, author) = self.suspect_result(work)?;
-        let checks_text = work == Work::new(WorkKind::Commit, self.segments - 1);
-        let chose_text = self.accepted(suspect.kind, suspect.segment) == self.text_source.as_ref();
+        let checks_text = work == Work::new(WorkKind::Commit, self.groups - 1);
+        let chose_text = self.accepted(suspect.kind, suspect.group) == self.text_source.as_ref();
         (!checks_text || chose_text).then_some(author)
     }
 
@@ -57,7 +57,7 @@ impl Job {
             && (self.forward_source == ForwardSource::Stages || !self.has_commits_before(work))
     }
 
-    /// Returns whether a result is a stage's commit to its own segment that was under way when the
+    /// Returns whether a result is a stage's commit to its own group that was under way when the
     /// cross-check began. It confirms nothing.
     pub(super) fn predates_cross_check(&self, work: Work, node: NodeId, epoch: u64) -> bool {
         let ForwardSource::CrossCheckedStages { first_epoch } = self.forward_source else {
@@ -65,7 +65,7 @@ impl Job {
         };
         work.kind == WorkKind::Commit
             && epoch < first_epoch
-            && work.segment + 1 < self.segments
+            && work.group + 1 < self.groups
             && self
                 .suspect_result(work)
                 .is_some_and(|(_, stage)| stage == node)
@@ -73,12 +73,12 @@ impl Job {
 }
 
 impl State {
-    /// Sets the node that holds each segment of a model. Later jobs start from this assignment, and
+    /// Sets the node that holds each group of a model. Later jobs start from this assignment, and
     /// waiting layer groups follow it. It affects only scheduling, never correctness.
     pub fn place_model(&mut self, model: [u8; 32], nodes: Vec<NodeId>) {
         if self.placements.len() < MAX_PLACED_MODELS || self.placements.contains_key(&model) {
-            for (segment, node) in (0..).zip(&nodes) {
-                self.fleet.weights.mark_resident(*node, model, segment);
+            for (group, node) in (0..).zip(&nodes) {
+                self.fleet.weights.mark_resident(*node, model, group);
             }
             self.placements.insert(model, nodes);
             for job in self.jobs.values_mut().filter(|job| job.model == model) {
@@ -114,11 +114,11 @@ impl State {
         self.attributed_job = Some(job);
     }
 
-    /// Handles a failed commit of the head segment for a text that the stages generated, which may
+    /// Handles a failed commit of the last group for a text that the stages generated, which may
     /// mean that a stage lied.
     ///
     /// On the first failure, every other commit is reassigned to a node that did not compute that
-    /// segment, so that a lying stage is contradicted. Returns whether those commits are still in
+    /// group, so that a lying stage is contradicted. Returns whether those commits are still in
     /// progress. Until they finish, the head's failures are not counted; otherwise the job would
     /// fail first.
     pub(super) fn cross_check_stages(
@@ -133,9 +133,9 @@ impl State {
             return false;
         };
         let is_first = job.forward_source == ForwardSource::Stages;
-        // The author of a segment's forward result is the stage that ran it. A link's commit may fail
+        // The author of a group's forward result is the stage that ran it. A link's commit may fail
         // before later groups have one, so each failure looks for stages that are not yet checked.
-        let commits = (0..work.segment).map(|segment| Work::new(WorkKind::Commit, segment));
+        let commits = (0..work.group).map(|group| Work::new(WorkKind::Commit, group));
         let is_unchecked = |(commit, stage): &(Work, NodeId)| {
             is_first || (job.restores_states() && !job.items[commit].avoided_nodes.contains(stage))
         };
@@ -147,7 +147,7 @@ impl State {
             };
             for (commit, stage) in unchecked {
                 if job
-                    .accepted(commit.kind, commit.segment)
+                    .accepted(commit.kind, commit.group)
                     .is_some_and(|record| record.node == stage)
                 {
                     job.retract(commit, "the stages are cross-checked")
@@ -178,8 +178,8 @@ impl State {
         let Some(job) = self.jobs.get_mut(&id) else {
             return;
         };
-        for (segment, (node, output)) in (0..job.segments).zip(results) {
-            let work = Work::new(WorkKind::Forward, segment);
+        for (group, (node, output)) in (0..job.groups).zip(results) {
+            let work = Work::new(WorkKind::Forward, group);
             let is_trusted = self.members.get(node).is_some() && !self.members.is_quarantined(node);
             let Some(needs) = job.item_inputs(work).filter(|_| is_trusted) else {
                 return;
@@ -190,7 +190,7 @@ impl State {
                 needs,
                 output,
             };
-            if is_attributed && segment + 1 == job.segments {
+            if is_attributed && group + 1 == job.groups {
                 job.text_source = Some(record.clone());
             }
             job.accept(id, work, record, None, effects);
@@ -211,7 +211,7 @@ mod tests {
     const MODEL: [u8; 32] = [7; 32];
     const JOB: JobId = JobId([1; 32]);
 
-    /// Opens a job of three segments on nodes 1 to 3, with forward results from the given authors.
+    /// Opens a job of three groups on nodes 1 to 3, with forward results from the given authors.
     fn open_job(authors: &[u32]) -> (State, Vec<Effect>) {
         let mut state = State::new(Policy {
             lease_ms: 1000,
@@ -244,7 +244,7 @@ mod tests {
                 job: JOB,
                 model: MODEL,
                 spec: BlobRef::of(b"spec"),
-                segments: 3,
+                groups: 3,
             },
         );
         (state, effects)
@@ -280,7 +280,7 @@ mod tests {
         assert_eq!(first_assignments(&[3, 9, 2]), expected);
     }
 
-    /// Node 1 lies about segment 1 and confirms the lie with its own commit, so the head segment
+    /// Node 1 lies about group 1 and confirms the lie with its own commit, so the last group
     /// rejects the text.
     #[test]
     fn a_stage_that_lies_consistently_is_found_before_the_job_fails() {
@@ -291,7 +291,7 @@ mod tests {
             let input = match effects.pop_front() {
                 Some(Effect::Assign {
                     node, epoch, work, ..
-                }) if work.segment == 2 => Input::WorkFailed {
+                }) if work.group == 2 => Input::WorkFailed {
                     node,
                     epoch,
                     disagrees: false,

@@ -1,4 +1,4 @@
-//! Assigns a job's segments to nodes in contiguous runs, by measured speed and memory. Nodes that
+//! Assigns a job's groups to nodes in contiguous runs, by measured speed and memory. Nodes that
 //! already hold the weights are preferred when that costs little time.
 
 use obelysk_net::engine::WorkKind;
@@ -9,7 +9,7 @@ use crate::state::State;
 use crate::types::{JobId, NodeId, Work};
 
 impl State {
-    /// Assigns a node to every segment that has no usable assigned node; other segments keep
+    /// Assigns a node to every group that has no usable assigned node; other groups keep
     /// theirs. A new job reuses the assignment of its model's previous job, whose nodes hold the
     /// weights, unless that is more than 25 % slower.
     pub(super) fn plan_assignments(&mut self, id: JobId) {
@@ -19,15 +19,15 @@ impl State {
         };
         job.needs_planning = false;
         let usable = job.workers.usable();
-        let is_assigned = |segment: &u32| {
-            job.assigned_node(*segment)
+        let is_assigned = |group: &u32| {
+            job.assigned_node(*group)
                 .is_some_and(|node| usable.contains(&node))
         };
-        let unassigned: Vec<u32> = (0..job.segments)
-            .filter(|segment| !is_assigned(segment))
+        let unassigned: Vec<u32> = (0..job.groups)
+            .filter(|group| !is_assigned(group))
             .collect();
         let nodes: Vec<NodeId> = usable.iter().copied().collect();
-        job.has_unassigned_segments = !unassigned.is_empty();
+        job.has_unassigned_groups = !unassigned.is_empty();
         if unassigned.is_empty() || nodes.is_empty() {
             return;
         }
@@ -35,10 +35,10 @@ impl State {
         let Some(job) = self.jobs.get_mut(&id) else {
             return;
         };
-        job.has_unassigned_segments = assignments.iter().any(Option::is_none);
-        for (segment, assignment) in unassigned.into_iter().zip(assignments) {
+        job.has_unassigned_groups = assignments.iter().any(Option::is_none);
+        for (group, assignment) in unassigned.into_iter().zip(assignments) {
             if let Some(node) = assignment.and_then(|i| nodes.get(i)) {
-                job.assign_segment(segment, *node);
+                job.assign_group(group, *node);
             }
         }
     }
@@ -58,7 +58,7 @@ impl State {
                 && !self.exceeds_gpu(id, job, commit, node)
                 && self.fleet.has_memory_for(id, job.model, commit, node)
         };
-        let placed = (0..job.segments).zip(placement.into_iter().flatten().copied());
+        let placed = (0..job.groups).zip(placement.into_iter().flatten().copied());
         // A node may be placed before it can take items. Its groups follow then.
         let (moves, later): (Vec<_>, Vec<_>) = placed
             .filter(should_move)
@@ -68,11 +68,11 @@ impl State {
         };
         job.is_behind_placement = !later.is_empty();
         for (group, node) in moves {
-            job.assign_segment(group, node);
+            job.assign_group(group, node);
         }
     }
 
-    /// Returns, for each unassigned segment, the index in `nodes` of the node that should get it.
+    /// Returns, for each unassigned group, the index in `nodes` of the node that should get it.
     fn choose_assignments(
         &self,
         id: JobId,
@@ -83,8 +83,8 @@ impl State {
             return Vec::new();
         };
 
-        let load = |segment: &u32| {
-            let work_items = WorkKind::OF_GROUP.map(|kind| Work::new(kind, *segment));
+        let load = |group: &u32| {
+            let work_items = WorkKind::OF_GROUP.map(|kind| Work::new(kind, *group));
             let cost = work_items
                 .iter()
                 .map(|work| self.fleet.cost(id, job.model, *work))
@@ -113,15 +113,15 @@ impl State {
             machines = machines_with(&|node| self.fleet.memory(node));
             assignments = partition(&loads, &machines);
         }
-        // The placement names the node that holds each segment for distributed generation. Without
-        // one, a segment's previous node is the one that last worked on it.
+        // The placement names the node that holds each group for distributed generation. Without
+        // one, a group's previous node is the one that last worked on it.
         let placement = self.placements.get(&job.model);
-        let previous_node = |segment: &u32| {
+        let previous_node = |group: &u32| {
             let placed_node = placement
-                .and_then(|placement| nodes.binary_search(placement.get(*segment as usize)?).ok());
+                .and_then(|placement| nodes.binary_search(placement.get(*group as usize)?).ok());
             placed_node.or_else(|| {
                 nodes
-                    .binary_search(self.fleet.last_node.get(&(job.model, *segment))?)
+                    .binary_search(self.fleet.last_node.get(&(job.model, *group))?)
                     .ok()
             })
         };

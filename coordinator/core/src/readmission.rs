@@ -97,7 +97,7 @@ mod tests {
                 job: JobId([number; 32]),
                 model: MODEL,
                 spec: BlobRef::of(&[number]),
-                segments: 1,
+                groups: 1,
             };
             let effects = apply(&mut state, job);
             deliver(&mut state, &effects)

@@ -102,7 +102,7 @@ impl State {
                 unrecoverable.push(*id);
             }
             let is_lost = |work: &&Work| {
-                job.accepted(work.kind, work.segment)
+                job.accepted(work.kind, work.group)
                     .is_some_and(|record| record.output == blob)
             };
             let lost: Vec<Work> = job.items.keys().filter(is_lost).copied().collect();
@@ -229,7 +229,7 @@ impl State {
 
 /// Rebuilds a job, with its accepted results and its challenge, from its ledger record.
 fn restore_job(id: JobId, open_job: &OpenJob, roster: &Roster) -> Job {
-    let mut job = Job::new(id, open_job.model, open_job.spec, open_job.segments);
+    let mut job = Job::new(id, open_job.model, open_job.spec, open_job.groups);
     for (work, accepted_result) in &open_job.accepted {
         let Some(node) = roster.number(accepted_result.node) else {
             continue;
@@ -282,14 +282,14 @@ mod tests {
         retry_pause_ms: 1,
     };
 
-    /// Returns a state restored in term 2, with an open job of one segment.
+    /// Returns a state restored in term 2, with an open job of one group.
     fn restored_state(job: JobId, model: [u8; 32]) -> State {
         let opened = Fact::JobOpened {
             job,
             number: 1,
             model,
             spec: BlobRef::of(b"spec"),
-            segments: 1,
+            groups: 1,
         };
         let mut ledger = Ledger::default();
         let entry = Entry::from_fact(&opened, &Roster::from_ledger(&ledger), 1)

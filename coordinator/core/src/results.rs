@@ -55,7 +55,7 @@ impl State {
         self.leases
             .renew_for_download(epoch, permille, now, self.policy.lease_ms);
         if permille < PERMILLE {
-            self.fleet.weights.mark_missing(node, model, work.segment);
+            self.fleet.weights.mark_missing(node, model, work.group);
             return;
         }
         if let Some(job) = self.jobs.get_mut(&id) {
@@ -64,7 +64,7 @@ impl State {
         self.fleet
             .weights
             .record_fetch_time(model, now.saturating_sub(since_ms));
-        self.fleet.weights.mark_resident(node, model, work.segment);
+        self.fleet.weights.mark_resident(node, model, work.group);
         self.reconsider_fetches(model);
     }
 
@@ -340,7 +340,7 @@ mod tests {
                 job,
                 model,
                 spec: BlobRef::of(b"spec"),
-                segments: 1,
+                groups: 1,
             },
         );
         let assigned_epoch = |effect: &Effect| {

@@ -4,7 +4,7 @@
 //! Scheduling is incremental. Each job's *agenda* indexes its items by state, and only *hot* items
 //! (those marked for re-evaluation) and *woken* nodes (those that have become idle or have run out
 //! of more urgent work) are examined. A node's *rank* is the earliest kind of work that is
-//! unfinished on its own segments. To *hedge* is to give a slow item a second lease on another
+//! unfinished on its own groups. To *hedge* is to give a slow item a second lease on another
 //! node.
 
 use obelysk_net::engine::WorkKind;
@@ -166,7 +166,7 @@ impl State {
     }
 
     /// Returns the most urgent item that an idle node would take: its own, an unpinned one (not
-    /// tied to its segment's node), or one stolen from another node.
+    /// tied to its group's node), or one stolen from another node.
     fn find_item_for(&self, id: JobId, node: NodeId) -> Option<Work> {
         let job = self.jobs.get(&id).filter(|job| job.workers.is_free(node))?;
         if let Some(graph) = &job.graph {
@@ -221,9 +221,9 @@ impl State {
         };
         item.lease = Some(epoch);
         if node != NodeId::REFEREE && item.dispute.is_none() && work.kind != WorkKind::Task {
-            // Later items of this segment go to the same node, which holds the segment's
+            // Later items of this group go to the same node, which holds the group's
             // intermediate values.
-            job.assign_segment(work.segment, node);
+            job.assign_group(work.group, node);
         }
     }
 
@@ -408,7 +408,7 @@ pub(super) fn agenda_entry(
     lease_start: &dyn Fn(u64) -> Option<u64>,
 ) -> Option<Entry> {
     let item = job.items.get(&work)?;
-    let assigned_node = job.assigned_node(work.segment);
+    let assigned_node = job.assigned_node(work.group);
     let disputed = item.dispute.is_some();
     let phase = if item.accepted.is_some() {
         Phase::Done

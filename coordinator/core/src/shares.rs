@@ -96,10 +96,7 @@ impl State {
     /// `true` if the job was rejected.
     pub(super) fn reject_if_overloaded(&mut self, input: &Input, out: &mut Vec<Effect>) -> bool {
         let Input::JobSubmitted {
-            job,
-            model,
-            segments,
-            ..
+            job, model, groups, ..
         } = input
         else {
             return false;
@@ -109,7 +106,7 @@ impl State {
             return false;
         }
         let items = (WorkKind::OF_GROUP.into_iter())
-            .flat_map(|kind| (0..*segments).map(move |segment| Work::new(kind, segment)));
+            .flat_map(|kind| (0..*groups).map(move |group| Work::new(kind, group)));
         let requested_us: u64 = items
             .filter_map(|work| self.fleet.corrected_cost(*job, *model, work))
             .fold(0, u64::saturating_add);

@@ -18,12 +18,11 @@ impl State {
             return false;
         }
         let weights = &self.fleet.weights;
-        match weights.likely_download_delay_ms(node, job.model, work.segment) {
+        match weights.likely_download_delay_ms(node, job.model, work.group) {
             Some(0) => true,
             _ if weights.holds_any(node, job.model) => false,
             load_ms => {
-                weights.waited_ms(job.model, work.segment)
-                    >= load_ms.unwrap_or(UNTIMED_GROUP_LOAD_MS)
+                weights.waited_ms(job.model, work.group) >= load_ms.unwrap_or(UNTIMED_GROUP_LOAD_MS)
             }
         }
     }
@@ -37,12 +36,12 @@ impl State {
         let is_waiting =
             |(other, job): (&JobId, &Job)| *other != id && job.agenda.queue_len(node) > 0;
         if self.is_spare(job, node) && !self.fleet.weights.holds_any(node, model) {
-            self.fleet.weights.clear_wait(model, work.segment);
+            self.fleet.weights.clear_wait(model, work.group);
             // The node is free again before its result is accepted, and must not take a second group.
-            self.fleet.weights.mark_resident(node, model, work.segment);
+            self.fleet.weights.mark_resident(node, model, work.group);
         } else if self.jobs.iter().any(is_waiting) {
             let ms = self.duration_ms(self.fleet.cost(id, model, work), node);
-            self.fleet.weights.add_wait(model, work.segment, ms);
+            self.fleet.weights.add_wait(model, work.group, ms);
         }
     }
 

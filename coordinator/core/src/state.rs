@@ -56,7 +56,7 @@ pub struct State {
     /// Scratch buffer for updates to a job's agenda (its index of items by state). It is empty
     /// between updates.
     pub(super) agenda_updates: Vec<(Work, Entry)>,
-    /// The node that holds each segment, by model.
+    /// The node that holds each group, by model.
     pub(super) placements: BTreeMap<[u8; 32], Vec<NodeId>>,
     /// Forward-pass results, saved during generation, for the job that is submitted next.
     pub(super) offered_forwards: Option<(JobId, Vec<(NodeId, BlobRef)>)>,

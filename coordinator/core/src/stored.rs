@@ -20,7 +20,7 @@ impl State {
         has_hidden_weights: bool,
     ) -> Vec<Effect> {
         let mut effects = Vec::new();
-        let Some(job) = self.jobs.get(&id).filter(|job| job.segments > 1) else {
+        let Some(job) = self.jobs.get(&id).filter(|job| job.groups > 1) else {
             return effects;
         };
         if has_hidden_weights && job.challenge().is_some() {
@@ -30,7 +30,7 @@ impl State {
         let model = job.model;
         let spec = job.spec;
         self.replace_job(Job::new(id, model, spec, 1), &mut effects);
-        let sizes = self.fleet.segment_peak_bytes.get(&id).into_iter().flatten();
+        let sizes = self.fleet.group_peak_bytes.get(&id).into_iter().flatten();
         let largest = Vec::from_iter(sizes.copied().max());
         self.fleet.set_job_sizes(id, largest);
         effects.push(Effect::Record(Fact::JobOpened {
@@ -38,7 +38,7 @@ impl State {
             number,
             model,
             spec,
-            segments: 1,
+            groups: 1,
         }));
         effects
     }
@@ -72,7 +72,7 @@ mod tests {
             number: 4,
             model: [7; 32],
             spec: blob,
-            segments: 3,
+            groups: 3,
         };
         record(&mut ledger, &opened);
         for kind in WorkKind::ALL {
@@ -116,7 +116,7 @@ mod tests {
         };
         record(&mut ledger, fact);
         let open = ledger.open(job).unwrap();
-        assert_eq!((open.segments, open.accepted.len()), (1, 0));
+        assert_eq!((open.groups, open.accepted.len()), (1, 0));
         assert_eq!(state.jobs[&job].items.len(), WorkKind::OF_GROUP.len());
         assert_eq!(state.restart_as_one_group(job, 4, false), []);
     }
@@ -159,6 +159,6 @@ mod tests {
         assert!(needs_checker(&mut state.clone()), "a job of groups goes on");
         state.restart_as_one_group(id, 1, false);
         assert!(!needs_checker(&mut state));
-        assert_eq!(state.jobs[&id].segments, 1);
+        assert_eq!(state.jobs[&id].groups, 1);
     }
 }

@@ -24,7 +24,7 @@ const DEFAULT_TASK_MS: u64 = 30_000;
 
 /// Returns the index of an item's step.
 pub(super) const fn step_of(work: Work) -> usize {
-    work.segment as usize / MAX_REPLICAS
+    work.group as usize / MAX_REPLICAS
 }
 
 /// Returns the items of a step, on which `replicas` nodes must agree.

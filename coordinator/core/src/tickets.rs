@@ -74,7 +74,7 @@ mod tests {
     const JOBS: [JobId; 2] = [JobId([1; 32]), JobId([2; 32])];
 
     /// Simulates one term: a leader restored from a snapshot, and a new node whose commit is
-    /// `root`. Returns the challenge under which the job's segment is leased for proving, or the
+    /// `root`. Returns the challenge under which the job's group is leased for proving, or the
     /// job's failure.
     fn run_term(
         ledger: &mut Ledger,
@@ -102,7 +102,7 @@ mod tests {
                 job,
                 model: MODEL,
                 spec: BlobRef::of(b"spec"),
-                segments: 1,
+                groups: 1,
             },
         ]);
         loop {

@@ -45,38 +45,38 @@ impl fmt::Debug for JobId {
     }
 }
 
-/// A work item of a job. Ordered by kind, then segment: the order in which ready items are handed
+/// A work item of a job. Ordered by kind, then group: the order in which ready items are handed
 /// out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Work {
     /// The kind of work.
     pub kind: WorkKind,
     /// Index of the layer group, or of the vote in a job of tasks.
-    pub segment: u32,
+    pub group: u32,
 }
 
 impl Work {
     /// The smallest item in sort order.
     pub(super) const FIRST: Self = Self {
         kind: WorkKind::Forward,
-        segment: 0,
+        group: 0,
     };
     /// The largest item in sort order.
     pub(super) const LAST: Self = Self {
         kind: WorkKind::Task,
-        segment: u32::MAX,
+        group: u32::MAX,
     };
 
-    /// Creates the item of the given kind and segment.
+    /// Creates the item of the given kind and group.
     #[must_use]
-    pub const fn new(kind: WorkKind, segment: u32) -> Self {
-        Self { kind, segment }
+    pub const fn new(kind: WorkKind, group: u32) -> Self {
+        Self { kind, group }
     }
 }
 
 impl fmt::Display for Work {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.kind.name(), self.segment)
+        write!(f, "{}/{}", self.kind.name(), self.group)
     }
 }
 

@@ -124,7 +124,7 @@ impl State {
             .for_each(|event| emit_event(id, event, out));
         // Any other node would have to commit to the whole group again.
         if work.kind == WorkKind::Commit && node != NodeId::REFEREE {
-            job.assign_segment(work.segment, node);
+            job.assign_group(work.group, node);
             job.needs_planning = true;
         }
         // Revoke all other leases of the item, whether live or expired.
@@ -354,7 +354,7 @@ mod tests {
         });
     }
 
-    /// Returns a job of one segment whose items are accepted up to and including `last_kind`.
+    /// Returns a job of one group whose items are accepted up to and including `last_kind`.
     fn job_done_through(last_kind: WorkKind) -> Job {
         let mut job = Job::new(crate::JobId([1; 32]), MODEL, BlobRef::of(b"spec"), 1);
         for kind in WorkKind::OF_GROUP

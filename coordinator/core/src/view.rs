@@ -70,9 +70,9 @@ pub struct JobView {
     pub job: JobId,
     /// Id of the model that is being proved.
     pub model: [u8; 32],
-    /// Number of segments.
-    pub segments: u32,
-    /// All items, by kind and segment.
+    /// Number of layer groups.
+    pub groups: u32,
+    /// All items, by kind and group.
     pub items: Vec<ItemView>,
     /// Whether the Fiat-Shamir challenge has been drawn for the currently accepted commitments.
     pub challenged: bool,
@@ -97,7 +97,7 @@ pub struct MemoryNeed {
 /// A work item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ItemView {
-    /// The item's kind and segment.
+    /// The item's kind and group.
     pub work: Work,
     /// The item's state.
     pub state: ItemState,
@@ -218,7 +218,7 @@ impl State {
         JobView {
             job: id,
             model: job.model,
-            segments: job.segments,
+            groups: job.groups,
             items: items.collect(),
             challenged: job.current_challenge().is_some(),
             finishing: job.is_finishing,
@@ -280,7 +280,7 @@ mod tests {
                 job,
                 model: MODEL,
                 spec: BlobRef::of(b"spec"),
-                segments: 2,
+                groups: 2,
             },
         );
         assert_eq!(state_of(&state, first), Some(ItemState::Ready));

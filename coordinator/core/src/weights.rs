@@ -1,5 +1,5 @@
-//! Tracks which nodes hold the weights of which segments, for models whose weights are downloaded
-//! on demand. A node that lacks the weights gets a segment's work only if the download is worth the
+//! Tracks which nodes hold the weights of which groups, for models whose weights are downloaded
+//! on demand. A node that lacks the weights gets a group's work only if the download is worth the
 //! time.
 //!
 //! The information comes from the nodes' lease reports; a node that has never downloaded any part
@@ -14,37 +14,37 @@ const MAX_TRACKED: usize = 10_000;
 
 type ModelId = [u8; 32];
 
-/// The segments whose weights each node holds, by model.
+/// The groups whose weights each node holds, by model.
 #[derive(Debug, Clone, Default)]
 pub(super) struct WeightLocations {
-    /// Segments that each node has worked on or downloaded.
+    /// Groups that each node has worked on or downloaded.
     resident: BTreeMap<(NodeId, ModelId), BTreeSet<u32>>,
-    /// Nodes that download a model's segments on demand.
+    /// Nodes that download a model's groups on demand.
     fetching: BTreeSet<(NodeId, ModelId)>,
-    /// Moving average of the download time of one segment, in milliseconds, by model.
+    /// Moving average of the download time of one group, in milliseconds, by model.
     fetch_ms: BTreeMap<ModelId, u64>,
     /// The time for which jobs have waited for each layer group since a spare node last loaded it.
     waited_ms: BTreeMap<(ModelId, u32), u64>,
 }
 
 impl WeightLocations {
-    /// Records that a node holds a segment's weights.
-    pub(super) fn mark_resident(&mut self, node: NodeId, model: ModelId, segment: u32) {
+    /// Records that a node holds a group's weights.
+    pub(super) fn mark_resident(&mut self, node: NodeId, model: ModelId, group: u32) {
         if self.resident.len() < MAX_TRACKED || self.resident.contains_key(&(node, model)) {
             self.resident
                 .entry((node, model))
                 .or_default()
-                .insert(segment);
+                .insert(group);
         }
     }
 
-    /// Records that a node is downloading a segment, which it never had or has evicted.
-    pub(super) fn mark_missing(&mut self, node: NodeId, model: ModelId, segment: u32) {
+    /// Records that a node is downloading a group, which it never had or has evicted.
+    pub(super) fn mark_missing(&mut self, node: NodeId, model: ModelId, group: u32) {
         if self.fetching.len() < MAX_TRACKED {
             self.fetching.insert((node, model));
         }
-        if let Some(segments) = self.resident.get_mut(&(node, model)) {
-            segments.remove(&segment);
+        if let Some(groups) = self.resident.get_mut(&(node, model)) {
+            groups.remove(&group);
         }
     }
 
@@ -54,7 +54,7 @@ impl WeightLocations {
         self.fetching.retain(|(node, _)| is_known(*node));
     }
 
-    /// Adds the duration of a segment download to the moving average, with a weight of 1/4.
+    /// Adds the duration of a group download to the moving average, with a weight of 1/4.
     pub(super) fn record_fetch_time(&mut self, model: ModelId, duration_ms: u64) {
         let average = self.fetch_ms.entry(model).or_insert(duration_ms);
         *average = (average.saturating_mul(3).saturating_add(duration_ms) / 4).max(1);
@@ -64,7 +64,7 @@ impl WeightLocations {
     pub(super) fn holds_any(&self, node: NodeId, model: ModelId) -> bool {
         self.resident
             .get(&(node, model))
-            .is_some_and(|segments| !segments.is_empty())
+            .is_some_and(|groups| !groups.is_empty())
     }
 
     pub(super) fn waited_ms(&self, model: ModelId, group: u32) -> u64 {
@@ -83,20 +83,20 @@ impl WeightLocations {
         self.waited_ms.remove(&(model, group));
     }
 
-    /// Returns whether any node has downloaded a segment of the model.
+    /// Returns whether any node has downloaded a group of the model.
     pub(super) fn is_fetched_on_demand(&self, model: ModelId) -> bool {
         self.fetch_ms.contains_key(&model)
     }
 
-    /// Returns the milliseconds until a node could start on a segment; 0 if it holds the weights,
+    /// Returns the milliseconds until a node could start on a group; 0 if it holds the weights,
     /// and 1 if it lacks them but no download has been timed yet.
-    pub(super) fn download_delay_ms(&self, node: NodeId, model: ModelId, segment: u32) -> u64 {
+    pub(super) fn download_delay_ms(&self, node: NodeId, model: ModelId, group: u32) -> u64 {
         let key = (node, model);
         let is_resident = !self.fetching.contains(&key)
             || self
                 .resident
                 .get(&key)
-                .is_some_and(|segments| segments.contains(&segment));
+                .is_some_and(|groups| groups.contains(&group));
         if is_resident {
             0
         } else {
@@ -104,18 +104,18 @@ impl WeightLocations {
         }
     }
 
-    /// As [`Self::download_delay_ms`], but a node that never worked on the segment is assumed to
+    /// As [`Self::download_delay_ms`], but a node that never worked on the group is assumed to
     /// lack it. Returns `None` for such a node until some download has been timed.
     pub(super) fn likely_download_delay_ms(
         &self,
         node: NodeId,
         model: ModelId,
-        segment: u32,
+        group: u32,
     ) -> Option<u64> {
         let is_resident = self
             .resident
             .get(&(node, model))
-            .is_some_and(|segments| segments.contains(&segment));
+            .is_some_and(|groups| groups.contains(&group));
         if is_resident {
             Some(0)
         } else {
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fetching_nodes_hold_only_known_segments_and_other_nodes_hold_all() {
+    fn fetching_nodes_hold_only_known_groups_and_other_nodes_hold_all() {
         let mut weights = WeightLocations::default();
         let model = [7; 32];
         let [fetching_node, other_node] = [NodeId(1), NodeId(2)];
@@ -140,14 +140,14 @@ mod tests {
         );
         weights.mark_missing(fetching_node, model, 4);
         assert_eq!(
-            [3, 4, 5].map(|segment| weights.download_delay_ms(fetching_node, model, segment)),
+            [3, 4, 5].map(|group| weights.download_delay_ms(fetching_node, model, group)),
             [0, 1, 1],
             "the download time is not known yet"
         );
         weights.record_fetch_time(model, 800);
         weights.mark_resident(fetching_node, model, 4);
         assert_eq!(
-            [3, 4, 5].map(|segment| weights.download_delay_ms(fetching_node, model, segment)),
+            [3, 4, 5].map(|group| weights.download_delay_ms(fetching_node, model, group)),
             [0, 0, 800]
         );
         assert_eq!(
@@ -161,7 +161,7 @@ mod tests {
         assert_eq!(
             weights.download_delay_ms(fetching_node, model, 3),
             800,
-            "the node evicted the segment"
+            "the node evicted the group"
         );
     }
 }

@@ -1,6 +1,6 @@
 //! The cached view of the nodes that are available for work. The cluster has one [`WorkerState`]
 //! per node. Each job has a [`WorkerSet`], which lists its idle nodes in order of preference: by
-//! *rank* (the earliest kind of work that is unfinished on a node's own segments), then by speed.
+//! *rank* (the earliest kind of work that is unfinished on a node's own groups), then by speed.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ pub(super) struct WorkerState {
     pub(super) available: bool,
     pub(super) idle: bool,
     /// The node keeps failing, or its running item is long overdue. Other nodes are preferred, and
-    /// its segments are reassigned.
+    /// its groups are reassigned.
     pub(super) suspended: bool,
     /// Speed of the whole machine, where one reference core has `REFERENCE_CORE_SPEED`.
     pub(super) speed: u64,
@@ -79,7 +79,7 @@ impl WorkerSet {
     }
 
     /// Returns the node's rank: the code of the earliest kind of work that is unfinished on its
-    /// assigned segments. The kinds are numbered from 0 in the order forward, commit and prove.
+    /// assigned groups. The kinds are numbered from 0 in the order forward, commit and prove.
     /// A node with no unfinished work has `NO_WORK_RANK`, the highest rank.
     pub(super) fn rank(&self, node: NodeId) -> u8 {
         self.ranks.get(&node).copied().unwrap_or(NO_WORK_RANK)

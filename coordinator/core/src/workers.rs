@@ -188,10 +188,10 @@ impl Job {
             self.needs_planning = true;
             self.agenda.mark_all_hot();
         } else if change.node_changed || has_new_capacity {
-            // An unassigned segment may now find a node, and a segment whose node left needs a new
+            // An unassigned group may now find a node, and a group whose node left needs a new
             // one. A node that already failed at an item may now be the only candidate.
             self.needs_planning |= self.agenda.has_unfinished(node)
-                || self.has_unassigned_segments
+                || self.has_unassigned_groups
                 || self.is_behind_placement;
             self.agenda.mark_unpinned_hot();
         }

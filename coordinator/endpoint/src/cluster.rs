@@ -115,20 +115,15 @@ impl ClusterCompleter {
             request.draft = draft;
             let mut forward = |update: &Update| match update {
                 &Update::Token {
-                    id,
-                    last,
-                    out_of_range,
-                    wrapped,
-                    listed,
-                    ..
+                    id, last, notes, ..
                 } => {
-                    if out_of_range {
+                    if notes.out_of_range {
                         let _ = events.send(Ok(Event::OutOfRange));
                     }
-                    if listed > 0 {
-                        let _ = events.send(Ok(Event::Listed(listed)));
+                    if notes.listed > 0 {
+                        let _ = events.send(Ok(Event::Listed(notes.listed)));
                     }
-                    if wrapped {
+                    if notes.wrapped {
                         // Nothing is read after an error.
                         let _ = events.send(Err(ApiError::wraparound()));
                     }

@@ -201,13 +201,13 @@ impl TokenRecord {
 
     /// Returns whether the token admits any number of machines.
     #[must_use]
-    pub const fn is_unlimited(&self) -> bool {
+    pub(crate) const fn is_unlimited(&self) -> bool {
         self.uses == UNLIMITED_USES
     }
 
     /// Returns whether the token would admit another machine at Unix time `now`.
     #[must_use]
-    pub fn is_open(&self, now: u64) -> bool {
+    pub(crate) fn is_open(&self, now: u64) -> bool {
         self.expires_unix_s > now && !self.revoked && self.uses_left() > 0
     }
 }

@@ -398,12 +398,6 @@ impl Core {
         self.node.raft.term
     }
 
-    /// Returns the replicated state machine.
-    #[must_use]
-    pub fn machine(&self) -> &dyn Machine {
-        self.machine.as_ref()
-    }
-
     /// Returns the log as it is stored on disk.
     #[must_use]
     pub fn log(&self) -> &Log {

@@ -151,7 +151,7 @@ impl Log {
 
     /// Returns the hard state.
     #[must_use]
-    pub const fn hard_state(&self) -> &HardState {
+    pub(crate) const fn hard_state(&self) -> &HardState {
         &self.hard_state
     }
 
@@ -163,7 +163,7 @@ impl Log {
 
     /// Returns the index and term of the last entry removed by compaction.
     #[must_use]
-    pub const fn compacted(&self) -> (u64, u64) {
+    pub(crate) const fn compacted(&self) -> (u64, u64) {
         self.compacted
     }
 

@@ -100,7 +100,7 @@ impl Core {
 
     /// Returns whether this member has heard from member `id` recently.
     #[must_use]
-    pub fn is_live(&self, id: u64) -> bool {
+    pub(crate) fn is_live(&self, id: u64) -> bool {
         let timeout_ticks = LIVE_HEARTBEATS * self.tuning.heartbeat_ticks as u64;
         id == self.node.raft.id
             || self

@@ -23,7 +23,7 @@ pub const MAX_MESSAGE_BYTES: usize = MAX_SNAPSHOT_BYTES + (64 << 10);
 pub(crate) const MAX_MESSAGE_ENTRIES: usize = 16 << 10;
 /// Upper bound on log indices and terms. At one per microsecond, reaching it takes two thousand
 /// years.
-pub const MAX_COUNT: u64 = 1 << 56;
+pub(crate) const MAX_COUNT: u64 = 1 << 56;
 /// Maximum size of a membership change in an entry.
 const MAX_CHANGE_BYTES: usize = 4 << 10;
 /// Alignment of the buffer in which an archive is validated. No field needs more than 8.

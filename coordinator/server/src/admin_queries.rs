@@ -63,7 +63,7 @@ pub(super) async fn answer(
                 .find(|job_view| job_view.job.0 == get.job);
             Ok(Message::JobItems(JobItems {
                 items: job
-                    .map(|job| items_page(job, get.segment))
+                    .map(|job| items_page(job, get.group))
                     .unwrap_or_default(),
             }))
         }
@@ -221,7 +221,7 @@ fn worker_entry(
         epoch: running.map_or(0, |lease| lease.epoch),
         job: running.map_or([0; 32], |lease| lease.job.0),
         kind: running.map_or(0, |lease| lease.work.kind.code()),
-        segment: running.map_or(0, |lease| lease.work.segment),
+        group: running.map_or(0, |lease| lease.work.group),
         permille: running.map_or(0, |lease| lease.permille),
     }
 }
@@ -242,7 +242,7 @@ fn all_jobs(shared: &Shared, snapshot: &ClusterSnapshot) -> BTreeMap<JobId, JobE
     let mut jobs_by_id = BTreeMap::new();
     for (id, record) in records
         .iter()
-        .filter(|(_, record)| record.summary.segments > 0)
+        .filter(|(_, record)| record.summary.groups > 0)
     {
         let mut entry = entry_from_record(*id, record);
         // A record without an end does not show that the job failed.
@@ -273,7 +273,7 @@ fn all_jobs(shared: &Shared, snapshot: &ClusterSnapshot) -> BTreeMap<JobId, JobE
         let entry = JobEntry {
             job: job.job.0,
             model: job.model,
-            segments: job.segments,
+            groups: job.groups,
             state: state_of(job) as u8,
             submitted_unix_s: records
                 .get(&job.job)
@@ -297,7 +297,7 @@ fn all_jobs(shared: &Shared, snapshot: &ClusterSnapshot) -> BTreeMap<JobId, JobE
 /// Builds the entry of an ended job from the ledger.
 fn entry_from_ledger(job: JobId, ended: &EndedJob) -> JobEntry {
     let (state, proof, reason, accepted) = match &ended.end {
-        JobOutcome::Proved { proof, .. } => (JobState::Done, *proof, String::new(), ended.segments),
+        JobOutcome::Proved { proof, .. } => (JobState::Done, *proof, String::new(), ended.groups),
         JobOutcome::Failed { reason } => (
             JobState::Failed,
             BlobRef::of(&[]),
@@ -308,7 +308,7 @@ fn entry_from_ledger(job: JobId, ended: &EndedJob) -> JobEntry {
     JobEntry {
         job: job.0,
         model: ended.model,
-        segments: ended.segments,
+        groups: ended.groups,
         state: state as u8,
         submitted_unix_s: ended.opened_unix_s,
         ended_unix_s: ended.ended_unix_s,
@@ -333,7 +333,7 @@ fn entry_from_record(job: JobId, record: &JobRecord) -> JobEntry {
     JobEntry {
         job: job.0,
         model: summary.model.0,
-        segments: summary.segments,
+        groups: summary.groups,
         state: if done {
             JobState::Done
         } else {
@@ -341,7 +341,7 @@ fn entry_from_record(job: JobId, record: &JobRecord) -> JobEntry {
         } as u8,
         submitted_unix_s: summary.submitted_unix_s,
         ended_unix_s,
-        accepted: summary.accepted.map(|done| done.min(summary.segments)),
+        accepted: summary.accepted.map(|done| done.min(summary.groups)),
         core_us: summary.core_us,
         left_ms: 0,
         proof: record.proof.unwrap_or(BlobRef::of(&[])),
@@ -374,24 +374,24 @@ pub(super) const fn phase(item: &ItemView) -> (ItemPhase, NodeId, u32) {
     }
 }
 
-/// Returns the work items of all kinds for one page of segments.
+/// Returns the work items of all kinds for one page of groups.
 fn items_page(job: &JobView, from: u32) -> Vec<ItemEntry> {
     let page = from..from.saturating_add(MAX_PAGE as u32);
     let mut page_items: Vec<&ItemView> = job
         .items
         .iter()
-        .filter(|item| page.contains(&item.work.segment))
+        .filter(|item| page.contains(&item.work.group))
         .collect();
-    page_items.sort_by_key(|item| (item.work.segment, item.work.kind));
+    page_items.sort_by_key(|item| (item.work.group, item.work.kind));
     let entry = |item: &ItemView| {
         let (phase, node, permille) = phase(item);
         let kind = item.work.kind.code();
-        let segment = item.work.segment;
+        let group = item.work.group;
         let disputed = item.disputed;
         let tries = item.tries;
         ItemEntry {
             kind,
-            segment,
+            group,
             phase: phase as u8,
             node: node.0,
             permille,

@@ -27,7 +27,7 @@ use crate::store::{StoreError, UploadGuard};
 const STORE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Records the blobs that an outgoing message allows a node to fetch. If the job has secrets, the
-/// specification is replaced with its *share*, the part that this segment needs, so the node can
+/// specification is replaced with its *share*, the part that this group needs, so the node can
 /// never fetch the full specification.
 pub(super) async fn grant_access(
     shared: &Shared,
@@ -64,7 +64,7 @@ pub(super) async fn grant_access(
         // If the specification is lost, the job fails anyway.
         if let Some(share) = full_spec.map_or(Some(Vec::new()), |full_spec| {
             let job = shared.checker.job(&full_spec);
-            job.map_or(Some(Vec::new()), |job| job.share(assign.segment))
+            job.map_or(Some(Vec::new()), |job| job.share(assign.group))
         }) {
             assign.spec = grants.store_share(share);
         }

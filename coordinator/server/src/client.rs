@@ -197,7 +197,7 @@ async fn run_job(
         send,
         &Message::JobAccepted(JobAccepted {
             job,
-            segments: handle.segments(),
+            groups: handle.groups(),
         }),
     )
     .await?;

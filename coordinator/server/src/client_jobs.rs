@@ -394,7 +394,7 @@ fn add_time(status: &mut JobStatus, kind: WorkKind, core_us: u64) {
 fn status_in_ledger(ledger: &Ledger, job: JobId) -> Option<JobStatus> {
     if let Some(open) = ledger.open(job) {
         let mut status = JobStatus::new(Id(job.0), Id(open.model));
-        status.groups = open.segments;
+        status.groups = open.groups;
         status.submitted_unix_s = open.opened_unix_s;
         for (work, result) in &open.accepted {
             add_time(&mut status, work.kind, result.core_us);
@@ -408,7 +408,7 @@ fn status_in_ledger(ledger: &Ledger, job: JobId) -> Option<JobStatus> {
     }
     let ended = ledger.ended(job)?;
     let mut status = JobStatus::new(Id(job.0), Id(ended.model));
-    status.groups = ended.segments;
+    status.groups = ended.groups;
     status.submitted_unix_s = ended.opened_unix_s;
     status.ended_unix_s = Some(ended.ended_unix_s);
     status.state = match &ended.end {
@@ -416,7 +416,7 @@ fn status_in_ledger(ledger: &Ledger, job: JobId) -> Option<JobStatus> {
             for (kind, _, core_us) in &took.phases {
                 add_time(&mut status, *kind, *core_us);
             }
-            status.accepted.fill(ended.segments);
+            status.accepted.fill(ended.groups);
             status.proof_digest = Some(Id(proof.digest));
             status.proof_bytes = Some(proof.length);
             JobState::Done

@@ -63,8 +63,8 @@ pub(super) enum Command {
         job: JobId,
         model: [u8; 32],
         spec: BlobRef,
-        segments: u32,
-        /// The job's priority and the bytes of memory that each segment needs.
+        groups: u32,
+        /// The job's priority and the bytes of memory that each group needs.
         requirements: (u8, Vec<u64>),
         /// The estimated cost of each group. It is empty for a job without groups.
         estimate: Vec<ItemEstimates>,

@@ -211,7 +211,7 @@ impl CoordinatorConfig {
     ///
     /// # Errors
     /// [`CoordinatorError::Config`] if the setting is not a valid address.
-    pub fn metrics_listen(&self) -> Result<Option<SocketAddr>, CoordinatorError> {
+    pub(crate) fn metrics_listen(&self) -> Result<Option<SocketAddr>, CoordinatorError> {
         let cause = "must be an address and a port, such as 127.0.0.1:7451, or empty";
         let invalid = |_| CoordinatorError::Config {
             field: "metrics_listen",
@@ -267,7 +267,7 @@ impl CoordinatorConfig {
 
     /// Returns the settings of the blob store.
     #[must_use]
-    pub fn store(&self) -> StoreSettings {
+    pub(crate) fn store(&self) -> StoreSettings {
         StoreSettings {
             place: self.store.clone(),
             endpoint: self.store_endpoint.clone(),

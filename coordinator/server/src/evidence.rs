@@ -66,8 +66,9 @@ pub struct Charge {
     pub job: String,
     /// Kind of work item: `forward`, `commit`, `prove`, `open` or `joint`.
     pub kind: String,
-    /// Index of the segment.
-    pub segment: u32,
+    /// Index of the layer group.
+    #[serde(rename = "segment")]
+    pub group: u32,
     /// Unique number of the lease under which the result was delivered.
     pub epoch: u64,
     /// Time of the check, in seconds since the Unix epoch.
@@ -161,12 +162,12 @@ impl Evidence {
         let Charge {
             unix_s,
             kind,
-            segment,
+            group,
             epoch,
             ..
         } = charge;
         let name = format!(
-            "{unix_s}-{}-{kind}-{segment}-{epoch}",
+            "{unix_s}-{}-{kind}-{group}-{epoch}",
             charge.job.get(..12).unwrap_or(&charge.job)
         );
         let case_dir = self.folder.join(&name);
@@ -345,7 +346,7 @@ impl Case {
         let job = checker.job(spec).ok()?;
         Some(job.check(
             GroupWork::from_kind(kind)?,
-            self.charge.segment,
+            self.charge.group,
             &inputs,
             extra,
             output,
@@ -411,7 +412,7 @@ mod tests {
             name,
             job,
             kind,
-            segment: 2,
+            group: 2,
             epoch,
             unix_s: 1_800_000_000,
             disputed: false,

@@ -14,7 +14,7 @@ use crate::shared::Shared;
 pub(super) fn weights_of(shared: &Shared, assign: &Assign) -> Option<Range<u32>> {
     let model = shared.checker.registration(&assign.model)?;
     let groups = model.groups();
-    let segments = groups.ranges().get(assign.segment as usize)?;
+    let segments = groups.ranges().get(assign.group as usize)?;
     Some(segments.start as u32..segments.end as u32)
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use obelysk_coordinator_core::ledger::MAX_SEGMENTS;
+use obelysk_coordinator_core::ledger::MAX_GROUPS;
 use obelysk_coordinator_core::{Input, JobId};
 use obelysk_net::submit::JobResult;
 use obelysk_wire::BlobRef;
@@ -82,12 +82,9 @@ impl Shared {
             .load_registration(&self.checker, model)
             .await
             .map_err(|e| CoordinatorError::NotLeading(e.to_string()))?;
-        let Plan {
-            groups: segments,
-            estimate,
-        } = self.plan(model, &spec).await?;
-        if segments == 0 || segments > MAX_SEGMENTS {
-            let text = format!("it has {segments} segments; 1 to {MAX_SEGMENTS} can be proved");
+        let Plan { groups, estimate } = self.plan(model, &spec).await?;
+        if groups == 0 || groups > MAX_GROUPS {
+            let text = format!("it has {groups} layer groups; 1 to {MAX_GROUPS} can be proved");
             return Err(obelysk_net::engine::CheckError::Spec(text).into());
         }
         long_jobs::check_state_size(self, &model, &spec)?;
@@ -154,7 +151,7 @@ impl Shared {
             job,
             model,
             spec: blob,
-            segments,
+            groups,
             requirements,
             estimate,
             link,
@@ -170,7 +167,7 @@ impl Shared {
             shared: self.clone(),
             notices,
             job,
-            segments,
+            groups,
             events,
             result,
         };
@@ -197,7 +194,7 @@ pub struct JobHandle {
     /// Tells the client that its priority was lowered, or whether the proof goes on chain.
     pub(super) notices: Vec<String>,
     job: JobId,
-    segments: u32,
+    groups: u32,
     events: mpsc::Receiver<Progress>,
     result: oneshot::Receiver<Result<JobResult, String>>,
 }
@@ -217,10 +214,10 @@ impl JobHandle {
         self.job.0
     }
 
-    /// Returns the number of segments in the job.
+    /// Returns the number of groups in the job.
     #[must_use]
-    pub const fn segments(&self) -> u32 {
-        self.segments
+    pub const fn groups(&self) -> u32 {
+        self.groups
     }
 
     /// Returns the next event, or `None` when the job has ended.

@@ -155,6 +155,8 @@ impl Scheduler {
             Some((roster.number(key)?, NodeRecord::quarantined(reason)))
         });
         let nodes = quarantined.collect();
+        // The jobs are copied, so that the ledger is not locked while the observer and the registry
+        // are called.
         let open_jobs: Vec<(JobId, OpenJob)> = ledger_guard
             .open_jobs()
             .map(|(id, job)| (id, job.clone()))
@@ -473,7 +475,7 @@ impl Scheduler {
                 job,
                 model,
                 spec,
-                segments,
+                groups,
                 requirements: (priority, peak_bytes),
                 estimate,
                 link,
@@ -511,7 +513,7 @@ impl Scheduler {
                     job,
                     model,
                     spec,
-                    segments,
+                    groups,
                 });
             }
         }

@@ -619,7 +619,7 @@ async fn read_node(
                     continue;
                 };
                 let job = JobId(report.job);
-                let work = Work::new(kind, report.segment);
+                let work = Work::new(kind, report.group);
                 Input::NodeHolds {
                     node,
                     epoch: report.epoch,

@@ -130,7 +130,7 @@ impl RandomLayers {
     }
 
     /// Returns the requested attention, or the one that a hybrid gets by default.
-    pub fn attention(&self) -> Option<Attention> {
+    pub(crate) fn attention(&self) -> Option<Attention> {
         self.attention.or(self.hybrid.map(|_| Attention::Fine))
     }
 

@@ -146,11 +146,11 @@ pub(super) struct NodeProcess {
 }
 
 impl NodeProcess {
-    pub fn id(&self) -> Option<u32> {
+    pub(crate) fn id(&self) -> Option<u32> {
         self.child.id()
     }
 
-    pub fn nodes(&self) -> usize {
+    pub(crate) fn nodes(&self) -> usize {
         match &self.kind {
             NodeKind::Gpus(options) => options.indices.len(),
             NodeKind::Cpu { .. } | NodeKind::Fallback => 1,

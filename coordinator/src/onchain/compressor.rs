@@ -52,7 +52,7 @@ pub(super) struct Compressor {
 }
 
 impl Compressor {
-    pub fn new(options: CompressOptions, home: &Path) -> Self {
+    pub(crate) fn new(options: CompressOptions, home: &Path) -> Self {
         Self {
             options,
             home: home.to_owned(),
@@ -71,7 +71,7 @@ impl Compressor {
 
     /// Returns a proof's wrap, which is billed to the owner of `job`. The error is final only if the proof is at
     /// fault.
-    pub async fn wrap(
+    pub(crate) async fn wrap(
         &self,
         job: Option<[u8; 32]>,
         model: Arc<Registered>,

@@ -3,7 +3,7 @@
 
 use crate::toy::{RunOutput, TestHome};
 use obelysk_model::import::TextTokenizer;
-use obelysk_model::tiny::{self, BOS, Family, Options};
+use obelysk_test_models::tiny::{self, BOS, Family, Options};
 use serde_json::{Value, json};
 
 /// Registers a tiny model through the CLI. Both its chat template and its tokenizer add the BOS

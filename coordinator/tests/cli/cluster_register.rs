@@ -10,8 +10,8 @@ use crate::registering::{
 };
 use crate::stand_in::stand_in;
 use crate::toy::{RunOutput, TestHome};
-use obelysk_model::tiny::{self, Family, Options, WeightFormat};
 use obelysk_test_driver::{Counts, Setting};
+use obelysk_test_models::tiny::{self, Family, Options, WeightFormat};
 use obelysk_test_support::bucket::{BUCKET, BucketServer, KEY_ID, SECRET};
 use serde_json::Value;
 use std::fs::File;

@@ -5,7 +5,6 @@ use crate::gaps::{assert_says, home_with, run};
 use crate::seeds::{copy_private_folder, golden_path};
 use crate::stand_in::stand_in;
 use crate::toy::{RunOutput, TestHome};
-use obelysk_model::tiny::{self, Family, Options};
 use obelysk_protocol::circuit::lists::MAX_LONG_MASKED_TOKENS;
 use obelysk_protocol::verifier::{Checkpoint, needed_checkpoint};
 use obelysk_sdk::error::RequestError;
@@ -13,6 +12,7 @@ use obelysk_sdk::{
     Constraint, Decoding, DeviceChoice, Error, Home, Model, Parent, Proof, ProveOptions, Rejection,
     Request, ResponseOptions, ResponseVerifier, Verifier,
 };
+use obelysk_test_models::tiny::{self, Family, Options};
 use obelysk_test_support::http::{MockServer, Response};
 use serde_json::{Value, json};
 

@@ -10,10 +10,10 @@ use crate::served_chains::{CONTINUED, PATIENT, grouped_home};
 use crate::toy::{TestHome, folder_contents};
 use crate::upstream::{InexactEngine, audit, decoder_home, fetch_proof};
 use obelysk_model::import::TextTokenizer;
-use obelysk_model::tiny::{self, Family, Options};
 use obelysk_sdk::{
     Mismatch, Model, ResponseError, ResponseOptions, ResponseVerifier, VerifiedResponse,
 };
+use obelysk_test_models::tiny::{self, Family, Options};
 use serde_json::{Value, json};
 
 const COMPLETIONS: &str = "/v1/completions";

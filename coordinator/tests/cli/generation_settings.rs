@@ -7,7 +7,7 @@ use crate::endpoint::Server;
 use crate::registering::{model_id, overwrite_tensor, register};
 use crate::toy::{RunOutput, TestHome};
 use crate::verdicts::edit_json;
-use obelysk_model::tiny::{self, Family, Options, WeightFormat};
+use obelysk_test_models::tiny::{self, Family, Options, WeightFormat};
 use serde_json::{Value, json};
 
 /// Returns a home folder with a checkpoint in `float`.

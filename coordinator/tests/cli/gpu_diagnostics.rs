@@ -29,7 +29,7 @@ fn measure_and_retest(stand_in_folder: &Path) {
         job: [0; 32],
         model: model.id,
         kind: WorkKind::Commit,
-        segment: 0,
+        group: 0,
         spec: calibration::spec(model.id, 1).encode(),
         extra: Vec::new(),
     };

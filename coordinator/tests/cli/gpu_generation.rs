@@ -3,8 +3,8 @@
 
 use crate::stand_in::stand_in;
 use crate::toy::{RunOutput, TestHome};
-use obelysk_model::tiny::{self, Family, Options};
 use obelysk_test_driver::{Counts, LinkFault, Setting, StandIn};
+use obelysk_test_models::tiny::{self, Family, Options};
 use obelysk_test_support::sample;
 use serde_json::Value;
 

@@ -3,8 +3,8 @@
 
 use crate::stand_in::stand_in;
 use crate::toy::TestHome;
-use obelysk_model::tiny::{self, Family, Options, Variant};
 use obelysk_test_driver::StandIn;
+use obelysk_test_models::tiny::{self, Family, Options, Variant};
 use serde_json::Value;
 
 const GPU_ONLY: [&str; 3] = ["--device", "cuda:0", "--gpu-only"];

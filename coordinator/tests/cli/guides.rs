@@ -12,7 +12,7 @@ mod gpu_machine;
 
 use crate::nodes::Running;
 use crate::toy::{Snapshot, TestHome};
-use obelysk_model::tiny::{self, Family, Options};
+use obelysk_test_models::tiny::{self, Family, Options};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};

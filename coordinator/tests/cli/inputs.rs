@@ -5,7 +5,7 @@
 use crate::endpoint::Server;
 use crate::toy::{TestHome, folder_contents};
 use crate::verdicts::shared_decoder_home;
-use obelysk_model::tiny::{self, BOS, Family, Options};
+use obelysk_test_models::tiny::{self, BOS, Family, Options};
 use serde_json::{Value, json};
 
 fn write_checkpoint(sandbox: &TestHome) {

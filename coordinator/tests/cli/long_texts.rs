@@ -4,9 +4,9 @@ use crate::endpoint::Server;
 use crate::receipts::{auditor_check, exchange};
 use crate::toy::{RunOutput, TestHome};
 use crate::upstream::audit;
-use obelysk_model::tiny::{self, Family, Options};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_sdk::{Attention, Format, RegisterOptions, Trees, Weights};
+use obelysk_test_models::tiny::{self, Family, Options};
 use obelysk_test_support::http::{MockServer, Response};
 use serde_json::{Value, json};
 

@@ -3,10 +3,10 @@
 
 use crate::registering::{format_2, model_id, overwrite_tensor, register, write_checkpoint};
 use crate::toy::{RunOutput, TestHome};
-use obelysk_model::tiny::{Family, Options, WeightFormat};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_sdk::{Format, RegisterOptions};
+use obelysk_test_models::tiny::{Family, Options, WeightFormat};
 use serde_json::Value;
 
 /// The id that commit 4107a5c gives the checkpoint of `Family::Llama`.
@@ -252,9 +252,8 @@ fn a_forged_registration_fails_at_the_forged_part() {
     let mut other_root = genuine.clone();
     other_root.registered.roots[..3].fill(Some([7; 32]));
     assert_eq!(other_root.check(&sandbox, "float"), ["weights failed"]);
-    // The digests of the three segments follow their roots.
     let mut swapped = genuine.clone();
-    swapped.registered.roots.swap(3, 5);
+    swapped.registered.segment_digests.swap(0, 2);
     assert_eq!(swapped.check(&sandbox, "float"), ["weights failed"]);
     for name in ["tokenizer.json", "tokenizer_config.json"] {
         let position = |manifest: &Value| {

@@ -1,7 +1,7 @@
 //! Tests `model fetch` and `model validate`.
 
 use crate::toy::{RunOutput, TestHome, assert_has_keys};
-use obelysk_model::tiny::{self, Family, Options};
+use obelysk_test_models::tiny::{self, Family, Options};
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::Path;

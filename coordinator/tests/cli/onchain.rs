@@ -7,7 +7,6 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use obelysk_model::toy::{self, DecoderToy};
 use obelysk_protocol::transcript::Poseidon252;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_runtime::NodeBackend;
@@ -18,6 +17,7 @@ use obelysk_starknet::devnet::Devnet;
 use obelysk_starknet::session::Options;
 use obelysk_starknet::submit::Submission;
 use obelysk_starknet::{Account, Felt, declare};
+use obelysk_test_models::toy::{self, DecoderToy};
 use serde_json::{Value, json};
 
 use crate::nodes::{coordinator_with, node, token};

@@ -10,7 +10,7 @@ use crate::served_chains::{
 };
 use crate::toy::{TestHome, folder_contents};
 use crate::upstream::decoder_home;
-use obelysk_model::tiny::Family;
+use obelysk_test_models::tiny::Family;
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;

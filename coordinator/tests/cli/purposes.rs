@@ -2,7 +2,7 @@
 
 use crate::registering::{model_id, register, write_checkpoint};
 use crate::toy::{RunOutput, TestHome};
-use obelysk_model::tiny::{Family, Options};
+use obelysk_test_models::tiny::{Family, Options};
 use obelysk_test_support::http::{MockServer, Response};
 use serde_json::json;
 

@@ -4,8 +4,8 @@
 
 use crate::toy::{RunOutput, TestHome, assert_has_keys, folder_contents, with_trees};
 use obelysk_model::store::segment_file;
-use obelysk_model::tiny::{self, Family, Options, WeightFormat};
 use obelysk_sdk::{Format, Precision, RegisterOptions, Trees, Weights};
+use obelysk_test_models::tiny::{self, Family, Options, WeightFormat};
 use std::os::unix::fs::MetadataExt as _;
 use std::process::Stdio;
 use std::time::Duration;

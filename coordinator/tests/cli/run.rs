@@ -3,7 +3,7 @@
 
 use crate::toy::{RunOutput, TestHome};
 use crate::verdicts::shared_decoder_home;
-use obelysk_model::tiny::{self, Family, Options};
+use obelysk_test_models::tiny::{self, Family, Options};
 use obelysk_test_support::http::{MockServer, Response};
 use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader, Write as _};

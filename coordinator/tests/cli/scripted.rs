@@ -1,7 +1,7 @@
 //! Writes a checkpoint whose greedy answers a test can predict: each token determines the next.
 
 use crate::toy::TestHome;
-use obelysk_model::tiny::{self, Family, MIN_VOCAB, Options, WeightFormat};
+use obelysk_test_models::tiny::{self, Family, MIN_VOCAB, Options, WeightFormat};
 use serde_json::{Value, json};
 use std::path::Path;
 

@@ -18,10 +18,10 @@ mod prove_and_verify_example;
 use crate::nodes::{coordinator, node, token};
 use crate::toy::TestHome;
 use obelysk_coordinator::SdkExtension;
-use obelysk_model::tiny::{self, Family, Options};
 use obelysk_sdk::{
     DeviceChoice, Error, Home, Model, ProveOptions, Purpose, RegisterOptions, Request, Verifier,
 };
+use obelysk_test_models::tiny::{self, Family, Options};
 use serde_json::json;
 
 /// Writes the checkpoint of a tiny decoder, and returns its path.

@@ -168,6 +168,7 @@ fn registration(descriptor: &Descriptor, level: Security, segments: usize) -> Re
     Registered {
         descriptor: descriptor.clone(),
         roots: vec![Some([1; 32]); segments],
+        segment_digests: Vec::new(),
         tables: None,
         security: level.parameters(descriptor, Blake2s::ID).unwrap(),
         manifest: [0; 32],

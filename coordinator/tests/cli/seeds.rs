@@ -5,7 +5,7 @@
 use crate::endpoint::{Server, chat_request, download};
 use crate::toy::TestHome;
 use crate::verdicts::shared_decoder_home;
-use obelysk_model::tiny::{self, Family, Options};
+use obelysk_test_models::tiny::{self, Family, Options};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;

@@ -3,9 +3,9 @@
 
 use crate::registering::{model_id, overwrite_tensor, register, write_checkpoint};
 use crate::toy::{TestHome, folder_contents, with_trees};
-use obelysk_model::tiny::{Family, Options};
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_sdk::Trees;
+use obelysk_test_models::tiny::{Family, Options};
 use std::fs;
 
 /// Runs a command that has no spaces in its arguments.

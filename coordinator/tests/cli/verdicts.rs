@@ -4,7 +4,7 @@
 
 use crate::toy::{RunOutput, Snapshot, TestHome};
 use obelysk_model::import::TextTokenizer;
-use obelysk_model::tiny::{self, Family, Options};
+use obelysk_test_models::tiny::{self, Family, Options};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::sync::{Arc, LazyLock, Mutex, Weak};

@@ -195,8 +195,7 @@ impl Engine for FetchingNode {
     }
 
     fn run(&self, request: &WorkRequest, inputs: &[Vec<u8>], progress: &dyn Fn(u32)) -> Outcome {
-        let segments =
-            FIXTURE.folder.registered.groups().ranges()[request.segment as usize].clone();
+        let segments = FIXTURE.folder.registered.groups().ranges()[request.group as usize].clone();
         self.assigned_segments
             .lock()
             .expect("the lock is not poisoned")

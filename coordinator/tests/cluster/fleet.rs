@@ -41,7 +41,7 @@ impl Checker for CalibratingChecker {
         Some(Trial {
             model: CALIBRATION_MODEL,
             spec: spec(3, number),
-            segments: 3,
+            groups: 3,
         })
     }
 }
@@ -89,6 +89,47 @@ async fn a_coordinator_without_the_model_blames_no_node() {
             .any(|event| event.text.starts_with("quarantined")),
         "{events:?}"
     );
+    handle.shutdown().await;
+}
+
+/// An engine that has the toy model but may not prove it, like a GPU with an int8 decoder.
+#[derive(Default)]
+struct RefusingEngine {
+    item_count: AtomicU32,
+}
+
+impl Engine for RefusingEngine {
+    fn models(&self) -> Vec<[u8; 32]> {
+        vec![MODEL, CALIBRATION_MODEL]
+    }
+
+    fn refused_models(&self) -> Vec<[u8; 32]> {
+        vec![MODEL]
+    }
+
+    fn run(
+        &self,
+        _: &WorkRequest,
+        _: &[Vec<u8>],
+        _: &dyn Fn(u32),
+    ) -> Result<WorkOutput, EngineError> {
+        self.item_count.fetch_add(1, Ordering::SeqCst);
+        Err(EngineError::Model("only a CPU can prove it".to_owned()))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_gets_no_item_of_a_model_that_its_engine_refuses() {
+    let handle = Coordinator::start(config(), admissions(), toy(), None)
+        .await
+        .expect("starts");
+    let refusing = Arc::new(RefusingEngine::default());
+    let _gpu = node(&handle, "gpu", refusing.clone());
+    let _cpu = node(&handle, "cpu", toy());
+    wait_for_nodes(&handle, 2).await;
+    let (result, _) = prove(&handle, spec(8, 1)).await;
+    result.expect("the other node proves it");
+    assert_eq!(refusing.item_count.load(Ordering::SeqCst), 0);
     handle.shutdown().await;
 }
 
@@ -221,7 +262,7 @@ async fn a_node_that_fails_calibration_is_refused_with_the_reason() {
         };
         assert!(
             reason.contains(&format!(
-                "calibration, {} of segment 0 is wrong",
+                "calibration, {} of layer group 0 is wrong",
                 kind.name()
             )),
             "{reason}"

@@ -43,9 +43,9 @@ impl Cheater {
             Cheat::OtherInput => work.kind == WorkKind::Commit,
         };
         if can_begin {
-            self.group.get_or_insert(work.segment);
+            self.group.get_or_insert(work.group);
         }
-        (self.cheats_everywhere || self.group == Some(work.segment)).then_some(self.cheat)
+        (self.cheats_everywhere || self.group == Some(work.group)).then_some(self.cheat)
     }
 }
 
@@ -159,7 +159,7 @@ impl GroupRules {
             Effect::Check { job, work, .. } if state.checks_states(*job, *work) => {
                 let mut own = self
                     .contested
-                    .range((*job, work.segment)..=(*job, work.segment + 1));
+                    .range((*job, work.group)..=(*job, work.group + 1));
                 let is_doubted = own.next().is_some() || self.disputed.contains(&(*job, *work));
                 if work.kind != WorkKind::Prove || !is_doubted {
                     return Err(format!("{work} reads states that nobody contested"));
@@ -174,7 +174,7 @@ impl GroupRules {
                 ..
             }) => match work.kind {
                 WorkKind::Forward => {
-                    if let Some((author, commit)) = self.commits.get(&(*job, work.segment))
+                    if let Some((author, commit)) = self.commits.get(&(*job, work.group))
                         && (author, &commit.inputs) == (node, &needs.inputs)
                         && commit.against != Some(*output)
                     {
@@ -183,12 +183,12 @@ impl GroupRules {
                 }
                 WorkKind::Commit => {
                     self.commits
-                        .insert((*job, work.segment), (*node, needs.clone()));
+                        .insert((*job, work.group), (*node, needs.clone()));
                 }
                 _ => {}
             },
             Effect::Record(Fact::Retracted { job, work }) if work.kind == WorkKind::Commit => {
-                self.commits.remove(&(*job, work.segment));
+                self.commits.remove(&(*job, work.group));
             }
             _ => {}
         }

@@ -134,7 +134,7 @@ fn run_leases(
                 job,
                 model: MODEL,
                 spec: blob,
-                segments: 2,
+                groups: 2,
             },
         ]
     };
@@ -279,7 +279,7 @@ fn a_false_text_is_blamed_only_on_a_node_that_chose_it_or_committed_to_it() {
             cluster.state.attribute_text_to_last_stage(JOB);
         }
         let effects = run_jobs(&mut cluster, [JOB], |node, epoch, work| {
-            let succeeds = work.segment == 0
+            let succeeds = work.group == 0
                 || work.kind == WorkKind::Forward
                 || (work.kind == WorkKind::Commit && committer == Some(node));
             let disagreement = Input::WorkFailed {
@@ -310,7 +310,7 @@ fn a_gpu_that_is_too_small_gets_no_group_or_a_single_attempt() {
         "commit/0@2 commit/1@2 prove/0@2 prove/1@2 proved"
     );
     let effects = run([GROUP_BYTES - 1; 2], |node, epoch, work| {
-        (work.segment == 0).then(|| vec![failed(node, epoch)])
+        (work.group == 0).then(|| vec![failed(node, epoch)])
     });
     assert_eq!(history(&effects), "commit/0@1 commit/1@2 commit/0@2 failed");
 }
@@ -326,7 +326,7 @@ fn spare_nodes_load_one_group_each_under_a_lasting_queue_but_not_in_a_burst() {
             &mut cluster,
             jobs.by_ref().take(count),
             |node, epoch, work| {
-                groups[node.0 as usize - 1].insert(work.segment);
+                groups[node.0 as usize - 1].insert(work.group);
                 Some(vec![Input::WorkDone {
                     node,
                     epoch,
@@ -374,7 +374,7 @@ fn a_node_waits_briefly_for_the_challenge_of_the_owner_whose_turn_it_is() {
                 job,
                 model: MODEL,
                 spec: blob,
-                segments: 1,
+                groups: 1,
             };
             effects.extend(state.apply(now_ms, submitted));
         }

@@ -12,7 +12,6 @@ use obelysk_coordinator::consensus::Role;
 use obelysk_coordinator::{Handle, Progress};
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::generate_batch;
-use obelysk_model::toy::{self, DecoderToy, Int16Toy, SMALL, Shape};
 use obelysk_net::engine::{CheckError, Checker as _, Engine, Piece, WorkKind, WorkRequest};
 use obelysk_node::{CacheLimits, ProverEngine, SuiteEngine};
 use obelysk_protocol::circuit::Sequence;
@@ -26,6 +25,7 @@ use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::{NodeBackend, NodeSuite};
 use obelysk_shard::registration::register_groups;
+use obelysk_test_models::toy::{self, DecoderToy, Int16Toy, SMALL, Shape};
 
 /// An encoder of two groups. Its head accepts any state, so a false one stays provable.
 static ENCODER: LazyLock<Fixture> = LazyLock::new(|| encoder::<NodeSuite>(SECURITY));
@@ -386,12 +386,12 @@ fn prove_two_groups(fixture: &Fixture) -> Result<TwoPieces, CheckError> {
         ProverEngine::<NodeSuite, _>::new(NodeBackend::default(), [fixture.folder.clone()])
             .with_limits(CacheLimits::from_budget(MemoryBudget::new(0)));
     let spec = fixture.spec.encode();
-    let run = |kind, segment, inputs: &[Vec<u8>], extra: &[u8]| {
+    let run = |kind, group, inputs: &[Vec<u8>], extra: &[u8]| {
         let request = WorkRequest {
             job: [1; 32],
             model: fixture.spec.model,
             kind,
-            segment,
+            group,
             spec: spec.clone(),
             extra: extra.to_vec(),
         };

@@ -221,9 +221,9 @@ async fn nodes_get_their_groups_shares_and_a_coordinator_keeps_no_key() {
     handle.shutdown().await;
     // Each node must receive only its share: the job with the keys of that group.
     for request in [liar.requests(), honest.requests()].concat() {
-        let segments = registered.groups().ranges()[request.segment as usize].clone();
+        let segments = registered.groups().ranges()[request.group as usize].clone();
         let share = GroupShare::for_group(&job, segments).map(|share| share.encode());
-        assert!(share == Some(request.spec), "{}", request.segment);
+        assert!(share == Some(request.spec), "{}", request.group);
     }
 
     let cases = Evidence::of_coordinator(state.path())
@@ -263,7 +263,7 @@ async fn nodes_get_their_groups_shares_and_a_coordinator_keeps_no_key() {
     let first_forward_request = [liar.requests(), honest.requests()]
         .concat()
         .into_iter()
-        .find(|request| (request.kind, request.segment) == (WorkKind::Forward, 0));
+        .find(|request| (request.kind, request.group) == (WorkKind::Forward, 0));
     let blob = honest
         .engine
         .run(
@@ -309,7 +309,7 @@ async fn without_layer_groups_a_node_needs_a_permit_with_grants_and_no_secret() 
             job: [0; 32],
             model: spec.model,
             kind: WorkKind::Prove,
-            segment: 0,
+            group: 0,
             spec: spec.encode(),
             extra: Vec::new(),
         };

@@ -65,6 +65,7 @@ impl Owner {
         let registered = Registered {
             descriptor: model.descriptor.clone(),
             roots: vec![Some([0; 32]); 3],
+            segment_digests: Vec::new(),
             tables: None,
             security: SecurityParams::with_tails(2),
             manifest: [7; 32],
@@ -79,8 +80,7 @@ impl Owner {
             secret: key(secret),
             dir: tempfile::tempdir().unwrap(),
         };
-        owner.registered.roots =
-            hiding::commit_weights::<Blake2s, _>(&owner.prover(), &|_| ()).unwrap();
+        owner.registered = hiding::commit_weights::<Blake2s, _>(&owner.prover(), &|_| ()).unwrap();
         owner
     }
 

@@ -278,11 +278,11 @@ async fn a_node_that_lies_about_the_parents_rows_is_named() {
     let false_digest = OnceLock::new();
     let liar = intercepted(move |honest, request, inputs| {
         let mut output = honest.run(request, inputs, &|_| ())?;
-        if request.segment == 0 && request.kind == WorkKind::Forward {
+        if request.group == 0 && request.kind == WorkKind::Forward {
             // The parent's rows come first. This changes a value by enough to change its keys.
             output.blob[1] ^= 0x40;
             false_digest.get_or_init(|| blake3::hash(&output.blob));
-        } else if request.segment == 0 && request.kind == WorkKind::Commit {
+        } else if request.group == 0 && request.kind == WorkKind::Commit {
             output.blob[64..].copy_from_slice(false_digest.get().expect("sent").as_bytes());
         }
         Ok(output)

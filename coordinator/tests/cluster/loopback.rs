@@ -421,10 +421,7 @@ async fn a_client_submits_over_the_network() {
     let refused = submit_remote(&address, "laptop", b"nonsense", MODEL, |_| {})
         .await
         .expect_err("no job");
-    assert!(
-        refused.to_string().contains("1 to 64 segments"),
-        "{refused}"
-    );
+    assert!(refused.to_string().contains("1 to 64 groups"), "{refused}");
     // Anyone may connect as a client, so the amount of data that a client can make the coordinator
     // buffer is limited.
     let refused = submit_remote(&address, "laptop", &vec![0; 18 << 20], MODEL, |_| {})

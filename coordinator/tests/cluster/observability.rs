@@ -25,7 +25,7 @@ use obelysk_wire::{
     WorkersAfter,
 };
 
-const SEGMENTS: u32 = 8;
+const GROUPS: u32 = 8;
 
 fn spawn_node(handle: &Handle, name: &str, engine: Arc<dyn Engine>) -> tokio::task::JoinHandle<()> {
     let run = Node::run_until(
@@ -82,36 +82,28 @@ fn read_complete_log(folder: &Path, job: [u8; 32]) -> Vec<Entry> {
 /// Computes the expected digest of every work item's result locally.
 fn expected_result_digests(spec: &[u8]) -> Vec<(String, String)> {
     let size = toy().size;
-    let run = |kind, segment, inputs: &[&[u8]], extra: &[u8]| {
-        compute(kind, spec, segment, inputs, extra, size).expect("honest")
+    let run = |kind, group, inputs: &[&[u8]], extra: &[u8]| {
+        compute(kind, spec, group, inputs, extra, size).expect("honest")
     };
     let digest = |result: &[u8]| hex::encode(BlobRef::of(result).digest);
     let mut input_boundary = Vec::new();
     let mut digests = Vec::new();
     let mut commits = Vec::new();
     let mut inputs: Vec<Vec<u8>> = Vec::new();
-    for segment in 0..SEGMENTS {
+    for group in 0..GROUPS {
         inputs.push(input_boundary.clone());
-        let output_boundary = run(WorkKind::Forward, segment, &[&input_boundary], &[]);
-        commits.push(run(WorkKind::Commit, segment, &[&input_boundary], &[]));
-        digests.push((format!("forward/{segment}"), digest(&output_boundary)));
-        digests.push((
-            format!("commit/{segment}"),
-            digest(&commits[segment as usize]),
-        ));
+        let output_boundary = run(WorkKind::Forward, group, &[&input_boundary], &[]);
+        commits.push(run(WorkKind::Commit, group, &[&input_boundary], &[]));
+        digests.push((format!("forward/{group}"), digest(&output_boundary)));
+        digests.push((format!("commit/{group}"), digest(&commits[group as usize])));
         input_boundary = output_boundary;
     }
     let commits: Vec<&[u8]> = commits.iter().map(Vec::as_slice).collect();
     let challenge_bytes = toy().challenge(spec, &commits).expect("honest");
-    for segment in 0..SEGMENTS {
-        let input_boundary = &inputs[segment as usize];
-        let proof = run(
-            WorkKind::Prove,
-            segment,
-            &[input_boundary],
-            &challenge_bytes,
-        );
-        digests.push((format!("prove/{segment}"), digest(&proof)));
+    for group in 0..GROUPS {
+        let input_boundary = &inputs[group as usize];
+        let proof = run(WorkKind::Prove, group, &[input_boundary], &challenge_bytes);
+        digests.push((format!("prove/{group}"), digest(&proof)));
     }
     digests.sort();
     digests
@@ -180,7 +172,7 @@ fn assert_log_matches_result(
     );
     assert_eq!(
         end.job.expect("the final entry has a job summary").accepted,
-        [SEGMENTS; 4]
+        [GROUPS; 4]
     );
 }
 
@@ -221,7 +213,7 @@ async fn replaying_a_job_log_gives_the_final_state_despite_lies_and_crashes() {
             }
             victim.abort();
         };
-        let spec = spec(SEGMENTS, 21);
+        let spec = spec(GROUPS, 21);
         let ((result, events), ()) = tokio::join!(prove(&handle, spec.clone()), killer);
         let result = result.expect("proved");
         let entries = read_complete_log(folder.path(), result.job);
@@ -266,7 +258,7 @@ async fn only_administrators_can_query_jobs_nodes_and_work_items() {
     let _node = spawn_node(&handle, "held", gated_engine);
     wait_for_nodes(&handle, 1).await;
     let job = handle
-        .submit(spec(SEGMENTS, 23), MODEL)
+        .submit(spec(GROUPS, 23), MODEL)
         .await
         .expect("submitted");
     let id = job.id();
@@ -279,11 +271,7 @@ async fn only_administrators_can_query_jobs_nodes_and_work_items() {
         .expect("connects");
     let query =
         async |request: Message| send_request(&connection, &request).await.expect("answered");
-    let items = async || match query(Message::JobItemsGet(JobItemsGet {
-        job: id,
-        segment: 0,
-    }))
-    .await
+    let items = async || match query(Message::JobItemsGet(JobItemsGet { job: id, group: 0 })).await
     {
         Message::JobItems(response) => response.items,
         other => panic!("{other:?}"),
@@ -292,7 +280,7 @@ async fn only_administrators_can_query_jobs_nodes_and_work_items() {
     let leased_item = loop {
         assert!(started.elapsed() < TIMEOUT);
         let all_items = items().await;
-        assert_eq!(all_items.len(), 3 * SEGMENTS as usize);
+        assert_eq!(all_items.len(), 3 * GROUPS as usize);
         let items_in = |kind: WorkKind, phase: ItemPhase| {
             all_items
                 .iter()
@@ -302,7 +290,7 @@ async fn only_administrators_can_query_jobs_nodes_and_work_items() {
         if let Some(leased) = items_in(WorkKind::Prove, ItemPhase::Leased).next() {
             assert_eq!(
                 items_in(WorkKind::Commit, ItemPhase::Accepted).count(),
-                SEGMENTS as usize
+                GROUPS as usize
             );
             break *leased;
         }
@@ -320,12 +308,8 @@ async fn only_administrators_can_query_jobs_nodes_and_work_items() {
         (1, "held", true, id)
     );
     assert_eq!(
-        (worker.kind, worker.segment, worker.accepted),
-        (
-            leased_item.kind,
-            leased_item.segment,
-            2 * u64::from(SEGMENTS)
-        )
+        (worker.kind, worker.group, worker.accepted),
+        (leased_item.kind, leased_item.group, 2 * u64::from(GROUPS))
     );
     let Message::Jobs(jobs) = query(Message::JobsAfter(JobsAfter { job: [0; 32] })).await else {
         panic!("jobs")
@@ -333,7 +317,7 @@ async fn only_administrators_can_query_jobs_nodes_and_work_items() {
     assert_eq!(jobs.jobs.len(), 1);
     assert_eq!(
         (jobs.jobs[0].state, jobs.jobs[0].accepted),
-        (JobState::Running as u8, [SEGMENTS, SEGMENTS, 0, 0])
+        (JobState::Running as u8, [GROUPS, GROUPS, 0, 0])
     );
     let Message::Status(status) = query(Message::StatusGet(StatusGet { unix_s: 0 })).await else {
         panic!("status")
@@ -343,10 +327,10 @@ async fn only_administrators_can_query_jobs_nodes_and_work_items() {
         (status.jobs, status.nodes, status.cores),
         ([1, 0, 0, 0, 0], [0, 1, 0, 0, 0], 1)
     );
-    // `events[0]` counts accepted results: so far one forward and one commit item per segment.
+    // `events[0]` counts accepted results: so far one forward and one commit item per group.
     assert_eq!(
         (status.events[0], status.items[ItemPhase::Accepted as usize]),
-        (2 * u64::from(SEGMENTS), 2 * SEGMENTS)
+        (2 * u64::from(GROUPS), 2 * GROUPS)
     );
     assert!(status.received_bytes > 0 && status.sent_bytes > 0 && status.store_bytes[0] > 0);
     gate.store(true, Ordering::SeqCst);

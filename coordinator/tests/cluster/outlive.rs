@@ -189,7 +189,7 @@ impl CoordinatorProcess {
             move |request: &WorkRequest, outcome: Outcome| {
                 runs.lock()
                     .expect("the lock is not poisoned")
-                    .push(Work::new(request.kind, request.segment));
+                    .push(Work::new(request.kind, request.group));
                 std::thread::sleep(WORK_DURATION);
                 outcome
             },

@@ -191,7 +191,7 @@ impl Simulation {
     }
 
     /// Runs until the job ends.
-    fn run_job(&mut self, spec: &[u8], segments: u32) {
+    fn run_job(&mut self, spec: &[u8], groups: u32) {
         for node in self.machines.keys().copied().collect::<Vec<_>>() {
             self.join(node);
         }
@@ -202,7 +202,7 @@ impl Simulation {
                 job: JOB,
                 model: MODEL,
                 spec,
-                segments,
+                groups,
             },
         );
         self.schedule_input(0, Input::Tick);
@@ -254,7 +254,7 @@ impl Simulation {
                 ..
             } => {
                 // `needs.against` is the blob that the result is compared with, such as the
-                // segment's output hidden state.
+                // group's output hidden state.
                 let reads_states = self.rules.reads_states(&self.state, job, work);
                 let inputs: Vec<Vec<u8>> = needs
                     .inputs
@@ -270,7 +270,7 @@ impl Simulation {
                     .collect();
                 let inputs: Vec<&[u8]> = inputs.iter().map(Vec::as_slice).collect();
                 let [spec, extra, output] = [spec, needs.extra, output].map(|b| self.load_blob(b));
-                let verdict = TOY.check(&spec, work.kind, work.segment, &inputs, &extra, &output);
+                let verdict = TOY.check(&spec, work.kind, work.group, &inputs, &extra, &output);
                 let delay = self.random.below(20);
                 self.schedule_input(
                     delay,
@@ -446,9 +446,9 @@ impl Simulation {
             .cheater
             .as_mut()
             .and_then(|cheater| cheater.cheat_in(work));
-        let honest_result =
-            TOY.group_job(&spec)
-                .compute(work.kind, work.segment, &inputs, &extra, cheat);
+        let honest_result = TOY
+            .group_job(&spec)
+            .compute(work.kind, work.group, &inputs, &extra, cheat);
         let is_lying = self.random.percent(self.machines[&node].lie_percent);
         let result = if is_lying {
             self.forge_result(work, honest_result, &inputs)
@@ -534,12 +534,12 @@ fn simulate_with_diagnostics(seed: u64) -> Result<Run, String> {
 
 fn simulate(seed: u64, traced: bool) -> Result<Run, String> {
     let mut shape_random = SplitMix64::new(!seed);
-    let segments = 1 + shape_random.below(6) as u32;
-    let spec = spec(segments, seed);
+    let groups = 1 + shape_random.below(6) as u32;
+    let spec = spec(groups, seed);
     let mut simulation = Simulation::new(seed, traced);
     let fault_free = simulation.faults_left == 0;
     let initial_machines = simulation.machines.clone();
-    simulation.run_job(&spec, segments);
+    simulation.run_job(&spec, groups);
     let has_referee = initial_machines.contains_key(&NodeId::REFEREE);
     let liar_count = initial_machines
         .values()

@@ -7,10 +7,10 @@ use obelysk_coordinator::core::{MAX_NODE_DEATHS, Work};
 use obelysk_net::engine::WorkKind;
 use obelysk_test_support::quick_or_long;
 
-/// Returns the completion time of a twelve-segment job on three machines of reference speed.
+/// Returns the completion time of a twelve-group job on three machines of reference speed.
 fn baseline_ms(seed: u64) -> u64 {
     let mut simulation = FleetSimulation::new(seed, &[machine(100); 3]);
-    // The arguments are the job, its number of segments, its priority and its memory estimates.
+    // The arguments are the job, its number of groups, its priority and its memory estimates.
     simulation.submit(job(1), 12, 5, Vec::new());
     simulation.run_to_end();
     simulation.proved_at(job(1))
@@ -115,7 +115,7 @@ fn a_node_that_fakes_progress_cannot_hold_an_item_indefinitely() {
     }
 }
 
-/// A node claims such a high speed that every segment is assigned to it, but it never finishes an
+/// A node claims such a high speed that every group is assigned to it, but it never finishes an
 /// item. The other nodes must still complete the job within a few of its straggler timeouts.
 #[test]
 fn a_false_speed_delays_a_job_by_a_few_timeouts_only() {

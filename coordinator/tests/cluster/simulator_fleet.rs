@@ -61,7 +61,7 @@ pub struct Machine {
     pub fake_progress: Option<u32>,
     /// Number of cores that it claims to have, if not one.
     pub claimed_cores: Option<u32>,
-    /// Time to fetch the weights of a segment that it has not worked on before. 0 means that it
+    /// Time to fetch the weights of a group that it has not worked on before. 0 means that it
     /// already has all weights.
     pub fetch_ms: u64,
 }
@@ -97,8 +97,8 @@ pub struct FleetSimulation {
     pub assignments: Vec<(u64, JobId, Work, NodeId)>,
     /// Number of leases granted for items that already had a lease.
     pub second_leases: usize,
-    /// Segments that each machine has fetched.
-    pub fetched_segments: BTreeSet<(NodeId, u32)>,
+    /// Groups that each machine has fetched.
+    pub fetched_groups: BTreeSet<(NodeId, u32)>,
     /// The reason for each lease that the scheduler reported as lost.
     pub loss_reasons: Vec<String>,
     /// For each job that has ended, the time and its proof or failure.
@@ -127,7 +127,7 @@ impl FleetSimulation {
             leases: BTreeMap::new(),
             assignments: Vec::new(),
             second_leases: 0,
-            fetched_segments: BTreeSet::new(),
+            fetched_groups: BTreeSet::new(),
             loss_reasons: Vec::new(),
             outcomes: BTreeMap::new(),
             lethal_item: None,
@@ -179,10 +179,10 @@ impl FleetSimulation {
         );
     }
 
-    /// Submits a toy job. `peak_bytes` holds each segment's estimated memory, or is empty.
-    pub fn submit(&mut self, job: JobId, segments: u32, priority: u8, peak_bytes: Vec<u64>) {
+    /// Submits a toy job. `peak_bytes` holds each group's estimated memory, or is empty.
+    pub fn submit(&mut self, job: JobId, groups: u32, priority: u8, peak_bytes: Vec<u64>) {
         let seed = u64::from(job.0[0]);
-        let bytes = spec(segments, seed);
+        let bytes = spec(groups, seed);
         let blob = self.store_blob(bytes.clone());
         self.specs.insert(job, bytes);
         self.schedule_input(
@@ -199,7 +199,7 @@ impl FleetSimulation {
                 job,
                 model: MODEL,
                 spec: blob,
-                segments,
+                groups,
             },
         );
     }
@@ -320,7 +320,7 @@ impl FleetSimulation {
                     .collect();
                 let inputs: Vec<&[u8]> = inputs.iter().map(Vec::as_slice).collect();
                 let [spec, extra, output] = [spec, needs.extra, output].map(|b| self.load_blob(b));
-                let verdict = TOY.check(&spec, work.kind, work.segment, &inputs, &extra, &output);
+                let verdict = TOY.check(&spec, work.kind, work.group, &inputs, &extra, &output);
                 self.schedule_input(
                     1,
                     Input::CheckResult {
@@ -424,7 +424,7 @@ impl FleetSimulation {
         if let Some(permille) = machine.fake_progress {
             return self.report_fake_progress(node, epoch, permille);
         }
-        let start_delay = self.fetch(node, epoch, work.segment);
+        let start_delay = self.fetch(node, epoch, work.group);
         let mut duration = (ITEM_MS + self.random.below(ITEM_MS / 4)) * 100 / machine.speed;
         if self.random.below(100) < machine.failure_percent {
             let reason = "out of memory".to_owned();
@@ -468,7 +468,7 @@ impl FleetSimulation {
         let blob = compute(
             work.kind,
             &spec,
-            work.segment,
+            work.group,
             &inputs,
             &extra,
             BOUNDARY_BYTES,
@@ -488,11 +488,11 @@ impl FleetSimulation {
         );
     }
 
-    /// Fetches a segment's weights if the node lacks them, reporting loading progress. Returns the
+    /// Fetches a group's weights if the node lacks them, reporting loading progress. Returns the
     /// time this takes.
-    fn fetch(&mut self, node: NodeId, epoch: u64, segment: u32) -> u64 {
+    fn fetch(&mut self, node: NodeId, epoch: u64, group: u32) -> u64 {
         let duration = self.machines[&node].fetch_ms;
-        if duration == 0 || !self.fetched_segments.insert((node, segment)) {
+        if duration == 0 || !self.fetched_groups.insert((node, group)) {
             return 0;
         }
         // Report often enough to keep the lease alive.
@@ -671,7 +671,7 @@ fn pieces_stay_on_the_node_that_committed_to_the_group() {
                 .iter()
                 .filter(|(.., work, _)| work.kind == kind);
             of_kind
-                .map(|(.., work, node)| (work.segment, *node))
+                .map(|(.., work, node)| (work.group, *node))
                 .collect()
         };
         assert_eq!(
@@ -717,7 +717,7 @@ fn priorities_are_weighted_shares_and_no_job_starves() {
 }
 
 #[test]
-fn a_segment_is_never_given_to_a_machine_without_the_memory() {
+fn a_group_is_never_given_to_a_machine_without_the_memory() {
     let small = Machine {
         memory: 50,
         ..machine(100)
@@ -736,15 +736,15 @@ fn a_segment_is_never_given_to_a_machine_without_the_memory() {
     simulation.submit(job(1), 4, 5, vec![10, 10, 200, 10]);
     simulation.run_to_end();
     simulation.proved_at(job(1));
-    let mut large_segment_assignments = simulation
+    let mut large_group_assignments = simulation
         .assignments
         .iter()
-        .filter(|(.., work, _)| work.segment == 2)
+        .filter(|(.., work, _)| work.group == 2)
         .peekable();
     // The estimate applies even though the memory use observed so far is small.
     assert!(
-        large_segment_assignments.peek().is_some()
-            && large_segment_assignments.all(|(.., node)| *node == NodeId(3))
+        large_group_assignments.peek().is_some()
+            && large_group_assignments.all(|(.., node)| *node == NodeId(3))
     );
     let mut too_small = FleetSimulation::new(
         7,
@@ -765,7 +765,7 @@ fn a_segment_is_never_given_to_a_machine_without_the_memory() {
         too_small
             .assignments
             .iter()
-            .all(|(.., work, _)| work.segment == 0)
+            .all(|(.., work, _)| work.group == 0)
     );
 }
 
@@ -821,7 +821,7 @@ fn a_job_that_would_wait_a_day_is_refused_with_a_retry_time() {
         job: job(3),
         model: MODEL,
         spec: BlobRef::of(b"x"),
-        segments: 60_000,
+        groups: 60_000,
     };
     let refused = simulation.state.apply(now, large_submission);
     let [Effect::FailJob { failure, .. }] = refused.as_slice() else {

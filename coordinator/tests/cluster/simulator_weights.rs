@@ -1,4 +1,4 @@
-//! Simulates fleets in virtual time whose nodes fetch a segment's weights when they are first
+//! Simulates fleets in virtual time whose nodes fetch a group's weights when they are first
 //! assigned work on it.
 
 use crate::simulator_fleet::{FleetSimulation, Machine, job, machine};
@@ -20,14 +20,14 @@ fn fetching_machine(speed: u64) -> Machine {
 fn downloads(seed: u64) -> usize {
     let mut simulation = FleetSimulation::new(seed, &[fetching_machine(100); 4]);
     for n in 1..=3 {
-        // Each job has 16 segments, priority 5 and no memory estimates.
+        // Each job has 16 groups, priority 5 and no memory estimates.
         simulation.submit(job(n), 16, 5, Vec::new());
     }
     simulation.run_to_end();
     let end_times_ms: Vec<u64> = (1..=3).map(|n| simulation.proved_at(job(n))).collect();
     println!(
-        "{end_times_ms:?} ms, {} segments fetched by four machines, {} second leases",
-        simulation.fetched_segments.len(),
+        "{end_times_ms:?} ms, {} groups fetched by four machines, {} second leases",
+        simulation.fetched_groups.len(),
         simulation.second_leases
     );
     assert!(
@@ -35,7 +35,7 @@ fn downloads(seed: u64) -> usize {
         "{:?}",
         simulation.loss_reasons
     );
-    simulation.fetched_segments.len()
+    simulation.fetched_groups.len()
 }
 
 /// A node that has finished its own groups steals another node's item only if it would finish
@@ -48,7 +48,7 @@ fn work_goes_to_nodes_that_already_have_the_weights() {
 
 /// The download makes enough progress to keep the lease alive, but would take half a day.
 #[test]
-fn a_very_slow_download_cannot_hold_a_segment_indefinitely() {
+fn a_very_slow_download_cannot_hold_a_group_indefinitely() {
     let slow = Machine {
         fetch_ms: 12 * 3_600_000,
         ..machine(100)

@@ -36,11 +36,11 @@ pub fn spec(groups: u32, seed: u64) -> Vec<u8> {
 pub fn item_count(spec: &[u8]) -> Result<u32, CheckError> {
     let count = spec.first_chunk().map(|bytes| u32::from_le_bytes(*bytes));
     let valid = count.filter(|count| (1..=64).contains(count));
-    valid.ok_or_else(|| CheckError::Spec("1 to 64 segments".to_owned()))
+    valid.ok_or_else(|| CheckError::Spec("1 to 64 groups".to_owned()))
 }
 
-pub fn forward(spec: &[u8], segment: u32, input_boundary: &[u8], size: usize) -> Vec<u8> {
-    let seed = hash(&[b"forward", spec, &segment.to_le_bytes(), input_boundary]);
+pub fn forward(spec: &[u8], group: u32, input_boundary: &[u8], size: usize) -> Vec<u8> {
+    let seed = hash(&[b"forward", spec, &group.to_le_bytes(), input_boundary]);
     let mut boundary = seed.repeat(size.div_ceil(seed.len()));
     boundary.truncate(size);
     boundary
@@ -50,14 +50,14 @@ pub fn forward(spec: &[u8], segment: u32, input_boundary: &[u8], size: usize) ->
 pub fn compute(
     kind: WorkKind,
     spec: &[u8],
-    segment: u32,
+    group: u32,
     inputs: &[&[u8]],
     extra: &[u8],
     size: usize,
 ) -> Result<Vec<u8>, EngineError> {
     Toy { size }
         .group_job(spec)
-        .compute(kind, segment, inputs, extra, None)
+        .compute(kind, group, inputs, extra, None)
 }
 
 /// Returns the proof that a fault-free run produces.
@@ -86,16 +86,16 @@ impl Engine for Toy {
         let inputs: Vec<&[u8]> = inputs.iter().map(Vec::as_slice).collect();
         let WorkRequest {
             kind,
-            segment,
+            group,
             spec,
             extra,
             ..
         } = request;
-        let blob = compute(*kind, spec, *segment, &inputs, extra, self.size)?;
+        let blob = compute(*kind, spec, *group, &inputs, extra, self.size)?;
         Ok(WorkOutput {
             blob,
             core_us: 10,
-            peak_bytes: 1000 + u64::from(*segment),
+            peak_bytes: 1000 + u64::from(*group),
         })
     }
 }

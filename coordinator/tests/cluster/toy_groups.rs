@@ -28,6 +28,7 @@ pub static REGISTRATION: LazyLock<Arc<Registered>> = LazyLock::new(|| {
     let roots = (0..segment_count(&descriptor)).map(|segment| Some([segment as u8; 32]));
     let registered = Registered {
         roots: roots.collect(),
+        segment_digests: Vec::new(),
         descriptor,
         tables: None,
         security: SecurityParams::standard(2).joint(),

@@ -96,7 +96,7 @@ mod tests {
                     job: [0; 32],
                     model: folder.id,
                     kind: WorkKind::Commit,
-                    segment: 0,
+                    group: 0,
                     spec: spec.encode(),
                     extra: Vec::new(),
                 };

@@ -5,7 +5,6 @@ use super::*;
 use obelysk_cuda::groups::form_group;
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::generate_batch;
-use obelysk_model::toy::{self, DecoderToy, Int16Toy};
 use obelysk_net::engine::WorkKind;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -21,6 +20,7 @@ use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::draw_seed;
 use obelysk_shard::registration::register_groups;
 use obelysk_test_gpu::host::Host;
+use obelysk_test_models::toy::{self, DecoderToy, Int16Toy};
 use std::path::Path;
 
 /// Few queries and bits of grinding, so that the emulated devices finish quickly.
@@ -61,7 +61,7 @@ fn run(
     engine: &TestEngine,
     spec: &JobSpec,
     kind: WorkKind,
-    segment: u32,
+    group: u32,
     inputs: &[Vec<u8>],
     challenge: &[u8],
 ) -> Result<Vec<u8>, EngineError> {
@@ -69,7 +69,7 @@ fn run(
         job: [0; 32],
         model: spec.model,
         kind,
-        segment,
+        group,
         spec: spec.encode(),
         extra: challenge.to_vec(),
     };
@@ -81,12 +81,12 @@ fn challenge(engine: &TestEngine, model: &ModelFolder, spec: &JobSpec) -> Vec<u8
     let mut challenge = Challenge::default();
     let mut state = Vec::new();
     let descriptor = &model.registered.descriptor;
-    let segments = model.registered.groups().count() as u32;
-    for segment in 0..segments {
+    let groups = model.registered.groups().count() as u32;
+    for group in 0..groups {
         // Only the last group of an encoder has an output.
-        let has_output = segment + 1 == segments && !descriptor.generates();
+        let has_output = group + 1 == groups && !descriptor.generates();
         let channels = descriptor.width() as usize * usize::from(has_output);
-        let run = |kind| run(engine, spec, kind, segment, &state, &[]).unwrap();
+        let run = |kind| run(engine, spec, kind, group, &state, &[]).unwrap();
         let commit = spec
             .decode_commit(&run(WorkKind::Commit), channels)
             .unwrap();
@@ -252,6 +252,8 @@ fn an_int8_decoder_runs_on_the_cpu_and_leaves_the_gpu_in_use() {
         let refusal = commit(&strict).unwrap_err().to_string();
         assert!(refusal.contains("--weights int16"), "{refusal}");
     }
+    assert!(lenient.refused_models().is_empty());
+    assert_eq!(strict.refused_models(), [models[0].id]);
     assert!(lenient.proving_fallback().is_none() && strict.lost().is_none());
     assert_eq!(take_launches(&lenient), [0]);
 }

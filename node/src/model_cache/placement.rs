@@ -15,7 +15,7 @@ impl ModelCache {
             .folder(&request.model)
             .map(|folder| folder.registered.groups());
         let segments =
-            groups.and_then(|groups| groups.ranges().get(request.segment as usize).cloned());
+            groups.and_then(|groups| groups.ranges().get(request.group as usize).cloned());
         segments.map_or(0..0, |segments| segments.start as u32..segments.end as u32)
     }
 

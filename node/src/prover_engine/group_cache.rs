@@ -29,7 +29,7 @@ pub(super) struct WaitingGroup<B: Backend> {
 pub(super) struct GroupCache<B: Backend>(Mutex<VecDeque<WaitingGroup<B>>>);
 
 impl<B: Backend> GroupCache<B> {
-    pub const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self(Mutex::new(VecDeque::new()))
     }
 
@@ -37,14 +37,14 @@ impl<B: Backend> GroupCache<B> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn take(&self, key: &Key) -> Option<WaitingGroup<B>> {
+    pub(crate) fn take(&self, key: &Key) -> Option<WaitingGroup<B>> {
         let mut groups = self.groups();
         let index = groups.iter().position(|group| group.key == *key)?;
         groups.remove(index)
     }
 
     /// Adds a group, and drops older ones until all take at most `base_limit` without witnesses.
-    pub fn insert(&self, group: WaitingGroup<B>, base_limit: usize) {
+    pub(crate) fn insert(&self, group: WaitingGroup<B>, base_limit: usize) {
         let mut bytes = self.base_bytes() + group.base_bytes;
         let mut groups = self.groups();
         while (bytes > base_limit || groups.len() >= MAX_GROUPS)
@@ -59,7 +59,7 @@ impl<B: Backend> GroupCache<B> {
         self.groups().iter().map(|group| group.base_bytes).sum()
     }
 
-    pub fn witness_bytes(&self) -> usize {
+    pub(crate) fn witness_bytes(&self) -> usize {
         let groups = self.groups();
         groups.iter().map(|it| it.committed.witness_bytes()).sum()
     }
@@ -75,7 +75,13 @@ impl<B: Backend> GroupCache<B> {
 
     /// Makes room for a CPU's item of `job`, and returns the size of the witnesses that remain. Other
     /// jobs leave it half of the memory, because they may have ended.
-    pub fn make_room(&self, backend: &B, job: &Key, limit: usize, will_commit: bool) -> usize {
+    pub(crate) fn make_room(
+        &self,
+        backend: &B,
+        job: &Key,
+        limit: usize,
+        will_commit: bool,
+    ) -> usize {
         let memory = CacheMemory::of_process();
         let usable = limit.min(self.witness_bytes() + memory.free_bytes(MemoryUse::Witnesses));
         let mut groups = self.groups();
@@ -92,7 +98,7 @@ impl<B: Backend> GroupCache<B> {
         evict_beyond(waiting.into_iter(), limit)
     }
 
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.groups().clear();
     }
 }

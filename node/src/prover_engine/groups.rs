@@ -127,7 +127,7 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
             Some(_) => spec.uncommitted_link(&model.registered).map(drop),
         };
         is_valid.map_err(invalid_statement)?;
-        let index = request.segment as usize;
+        let index = request.group as usize;
         let layout = spec.layout(&model.registered);
         let Some(group) = layout
             .groups()
@@ -146,7 +146,7 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
             .map_or(&[][..], Vec::as_slice);
         let cache_key = blake3::Hasher::new()
             .update(&request.spec)
-            .update(&request.segment.to_le_bytes())
+            .update(&request.group.to_le_bytes())
             .update(input_blob)
             .finalize();
         let link = LinkItem::split_off(

@@ -54,7 +54,7 @@ pub(super) struct LinkItem<'a, S: HashSuite, B: Backend> {
 
 impl<'a, S: HashSuite, B: Backend> LinkItem<'a, S, B> {
     /// Describes the item if its job is a link, and takes the parent's rows off its input.
-    pub fn split_off(
+    pub(crate) fn split_off(
         backend: &'a B,
         model: &'a LoadedModel<S, B>,
         cache: &'a StateCache<RetainedState>,
@@ -186,12 +186,12 @@ impl<'a, S: HashSuite, B: Backend> LinkItem<'a, S, B> {
     }
 
     /// Returns the link's own state of the committed group.
-    pub fn own_state(&self, run: &LinkRun) -> GroupState {
+    pub(crate) fn own_state(&self, run: &LinkRun) -> GroupState {
         run.own_state(&self.model.registered, self.group.index())
     }
 
     /// Retains the link's own state once its group is proved, for the next link.
-    pub fn finish(&self, run: &LinkRun) {
+    pub(crate) fn finish(&self, run: &LinkRun) {
         if let Some(parent) = self.parent_key() {
             self.cache.note_child(&parent);
         }

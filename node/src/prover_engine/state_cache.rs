@@ -31,7 +31,7 @@ struct Entry<T> {
 }
 
 impl<T: Clone> StateCache<T> {
-    pub const fn new(memory: CacheMemory, max_bytes: usize) -> Self {
+    pub(crate) const fn new(memory: CacheMemory, max_bytes: usize) -> Self {
         Self {
             memory,
             max_bytes,
@@ -50,7 +50,7 @@ impl<T: Clone> StateCache<T> {
     }
 
     /// Returns a state, and marks it as used.
-    pub fn get(&self, key: &Key) -> Option<T> {
+    pub(crate) fn get(&self, key: &Key) -> Option<T> {
         let mut entry = self.take_entry(key)?;
         entry.last_use = Instant::now();
         let state = entry.state.clone();
@@ -58,12 +58,12 @@ impl<T: Clone> StateCache<T> {
         Some(state)
     }
 
-    pub fn remove(&self, key: &Key) {
+    pub(crate) fn remove(&self, key: &Key) {
         self.take_entry(key);
     }
 
     /// Adds a state. Like a prefix, it saves more time per byte than other caches, which give way.
-    pub fn insert(&self, key: Key, state: T, bytes: usize) {
+    pub(crate) fn insert(&self, key: Key, state: T, bytes: usize) {
         let children = self.take_entry(&key).map_or(0, |entry| entry.children);
         if bytes <= self.max_bytes {
             let entry = Entry {
@@ -91,13 +91,13 @@ impl<T: Clone> StateCache<T> {
     }
 
     /// Drops the states that have been idle for too long.
-    pub fn expire(&self, now: Instant) {
+    pub(crate) fn expire(&self, now: Instant) {
         let is_recent = |entry: &Entry<T>| now.duration_since(entry.last_use) < MAX_IDLE_TIME;
         self.entries().retain(is_recent);
     }
 
     /// Evicts states until the rest fit the limit, and the process is not short of memory.
-    pub fn trim(&self) {
+    pub(crate) fn trim(&self) {
         let mut entries = self.entries();
         let mut total: usize = entries.iter().map(|entry| entry.claim.bytes()).sum();
         while !entries.is_empty()
@@ -110,7 +110,7 @@ impl<T: Clone> StateCache<T> {
         }
     }
 
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.entries().clear();
     }
 }

@@ -13,7 +13,7 @@ use std::sync::{Arc, mpsc};
 use obelysk_model::infer::int16::pad_to_blocks;
 use obelysk_model::infer::int16::stage::{self, SavedRows, Stage};
 use obelysk_net::service::stages::{
-    Chunk, FromNode, PassTime, Prefix, ToNode, Upload, from_payload, to_payload,
+    Chunk, FromNode, PassTime, Prefix, SequenceNotes, ToNode, Upload, from_payload, to_payload,
 };
 use tokio::runtime::Handle;
 
@@ -104,14 +104,17 @@ impl Runner {
                 let busy_gpus = own.gpus.as_ref().map_or(0, GpuStage::busy_gpus);
                 let time = PassTime::new(timer.spent(), output.stage_time * busy_gpus);
                 record_pass(time);
-                let (mut out_of_range, mut wrapped) = (BTreeMap::new(), BTreeMap::new());
-                let mut listed = BTreeMap::new();
+                let mut notes = BTreeMap::new();
                 for chunk in &chunks {
-                    let sizes = own.stage.listed(chunk.sequence);
-                    listed.extend((!sizes.is_empty()).then(|| (chunk.sequence, sizes.to_vec())));
                     let rows = own.stage.overflows(chunk.sequence);
-                    out_of_range.extend(rows.any.map(|row| (chunk.sequence, row)));
-                    wrapped.extend(rows.wrapped.map(|row| (chunk.sequence, row)));
+                    let own_notes = SequenceNotes {
+                        first_out_of_range: rows.any,
+                        first_wrapped: rows.wrapped,
+                        list_sizes: own.stage.listed(chunk.sequence).to_vec(),
+                    };
+                    if own_notes != SequenceNotes::default() {
+                        notes.insert(chunk.sequence, own_notes);
+                    }
                 }
                 self.stages.insert(own);
                 self.outbox.send(
@@ -120,9 +123,7 @@ impl Runner {
                         pass,
                         scored: output.scored,
                         time: Some(time),
-                        out_of_range,
-                        wrapped,
-                        listed,
+                        notes,
                     },
                     to_payload(&output.values),
                 );

@@ -85,14 +85,9 @@ impl Device {
         let work = move || {
             while let Ok(task) = inbox.recv() {
                 let WorkRequest {
-                    job, kind, segment, ..
+                    job, kind, group, ..
                 } = &task.request;
-                let span = run_span(
-                    job,
-                    &format!("{}/{segment}", kind.name()),
-                    task.epoch,
-                    &name,
-                );
+                let span = run_span(job, &format!("{}/{group}", kind.name()), task.epoch, &name);
                 let outcome = span.in_scope(|| {
                     metrics.measure_item(*kind, || {
                         run_task(engine.as_ref(), &task, &outbox, &thread_controls)
@@ -228,7 +223,7 @@ mod tests {
             job: [0; 32],
             model: [0; 32],
             kind: WorkKind::Commit,
-            segment: 0,
+            group: 0,
             spec,
             extra,
         };
@@ -298,7 +293,7 @@ mod tests {
             job: [0; 32],
             model: [0; 32],
             kind: WorkKind::Prove,
-            segment: 0,
+            group: 0,
             spec: Vec::new(),
             extra: Vec::new(),
         };

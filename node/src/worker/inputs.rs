@@ -39,7 +39,7 @@ pub(super) async fn gather_inputs(
         job: assignment.job,
         model: assignment.model,
         kind: WorkKind::from_code(assignment.kind).ok_or(unknown_kind)?,
-        segment: assignment.segment,
+        group: assignment.group,
         spec: get_or_fetch(
             connection,
             cache,

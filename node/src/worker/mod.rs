@@ -584,12 +584,11 @@ impl NodeState {
 
     /// Returns the models to advertise in the next hello.
     fn models(&self) -> Vec<[u8; 32]> {
-        self.engine
-            .models()
-            .into_iter()
-            .collect::<BTreeSet<_>>()
-            .into_iter()
-            .collect()
+        let mut models = BTreeSet::from_iter(self.engine.models());
+        for refused in self.engine.refused_models() {
+            models.remove(&refused);
+        }
+        Vec::from_iter(models)
     }
 
     /// Returns the epochs of running and unacknowledged items, for the next hello.
@@ -609,7 +608,7 @@ impl NodeState {
             epoch,
             job,
             kind,
-            segment,
+            group,
             extra,
             ..
         } = *assignment;
@@ -624,7 +623,7 @@ impl NodeState {
                 epoch,
                 job,
                 kind,
-                segment,
+                group,
                 extra,
                 inputs: assignment.inputs.clone(),
             },

@@ -45,6 +45,7 @@ pub(super) fn start(
     services.spawn(crate::out_of_memory::close_on_failure(connection.clone()));
     services.spawn(supply::report_obstacles(
         &node.config,
+        node.engine.clone(),
         node.model_cache.clone(),
         node.stages.clone(),
         connection.clone(),

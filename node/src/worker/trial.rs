@@ -72,7 +72,7 @@ async fn run_trial(node: &mut NodeState, trial: Trial) -> Message {
     };
     let Trial {
         model,
-        segment,
+        group,
         spec,
         extra,
         inputs,
@@ -82,7 +82,7 @@ async fn run_trial(node: &mut NodeState, trial: Trial) -> Message {
         job: [0; 32],
         model,
         kind,
-        segment,
+        group,
         spec,
         extra,
     };

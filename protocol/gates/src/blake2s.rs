@@ -48,7 +48,7 @@ impl Tape {
     }
 
     /// Compresses one block. `bytes` is the length of the message up to the block's end.
-    pub fn compress(
+    pub(crate) fn compress(
         &mut self,
         state: [Word; 8],
         block: &[Word; BLOCK_WORDS],

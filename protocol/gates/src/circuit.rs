@@ -49,13 +49,14 @@ impl Shape {
     /// The shape of every compressed proof. It holds a join of two proofs of up to 2^28 cells.
     pub const STANDARD: Self = Self([5 << 18, 1 << 17, 1 << 17, 5 << 17, 5 << 16, 3 << 20, 0, 0]);
     /// The shape of the circuit that verifies a compressed proof for the contract.
-    pub const WRAP: Self = Self([9 << 16, 1 << 16, 1 << 16, 1 << 18, 5 << 15, 3 << 19, 0, 0]);
+    pub(crate) const WRAP: Self =
+        Self([9 << 16, 1 << 16, 1 << 16, 1 << 18, 5 << 15, 3 << 19, 0, 0]);
 
     /// Returns the smallest shape that holds this many of each of [`Gate::ALL`].
     ///
     /// # Errors
     /// [`GateError::TooLarge`] if the bus would have too many leaves.
-    pub fn holding(gates: [usize; Gate::ALL.len()]) -> Result<Self, GateError> {
+    pub(crate) fn holding(gates: [usize; Gate::ALL.len()]) -> Result<Self, GateError> {
         let mut shape = Self([0; _]);
         for (padded, count) in shape.0.iter_mut().zip(gates) {
             let mut rows = (count.min(1 << MAX_LEAVES_LOG) as u64).next_multiple_of(MIN_BLOCK_ROWS);
@@ -79,7 +80,7 @@ impl Shape {
 
     /// Returns the number of rows of one gate.
     #[must_use]
-    pub const fn rows_of(&self, gate: Gate) -> u32 {
+    pub(crate) const fn rows_of(&self, gate: Gate) -> u32 {
         self.0[gate as usize]
     }
 
@@ -103,12 +104,6 @@ impl Shape {
             .whole
             .placement()
             .1
-    }
-
-    /// Returns the number of Blake2s compressions that the mix gates have room for.
-    #[must_use]
-    pub const fn compressions(&self) -> u32 {
-        self.0[Gate::Mix as usize] / 80
     }
 
     /// Returns the number of gates that multiply and add.

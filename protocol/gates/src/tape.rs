@@ -262,7 +262,7 @@ impl Tape {
     }
 
     /// Returns the XOR of three words.
-    pub fn xor(&mut self, words: [Word; 3]) -> Word {
+    pub(crate) fn xor(&mut self, words: [Word; 3]) -> Word {
         let [a, b, c] = words.map(|input| self.read_word(Gate::Xor, input));
         self.write_word(Gate::Xor, a ^ b ^ c)
     }

@@ -53,7 +53,7 @@ pub struct WorkRequest {
     /// The kind of work.
     pub kind: WorkKind,
     /// Index of the layer group.
-    pub segment: u32,
+    pub group: u32,
     /// The job's specification, or this item's [`GroupChecker::share`] of it.
     pub spec: Vec<u8>,
     /// The job's challenge for a prove item, and empty before it.
@@ -117,8 +117,14 @@ impl EngineError {
 
 /// Runs work items on a node.
 pub trait Engine: Send + Sync + 'static {
-    /// Returns the ids of the models that this engine can run.
+    /// Returns the ids of the models that this engine has.
     fn models(&self) -> Vec<[u8; 32]>;
+
+    /// Returns those of [`Self::models`] that only a CPU can prove, if this engine may not use one.
+    /// The node does not offer them.
+    fn refused_models(&self) -> Vec<[u8; 32]> {
+        Vec::new()
+    }
 
     /// Returns the reason why this engine cannot work until its process is restarted, or `None`
     /// while it is healthy.
@@ -166,7 +172,7 @@ pub enum Verdict {
     Accept,
     /// Incorrect, with the reason.
     Reject(String),
-    /// Contradicts an earlier accepted result of the same segment; one of the two is wrong.
+    /// Contradicts an earlier accepted result of the same group; one of the two is wrong.
     Dispute(String),
 }
 
@@ -176,9 +182,9 @@ pub enum CheckError {
     /// The specification is invalid.
     #[error("job specification refused: {0}; correct it and submit again")]
     Spec(String),
-    /// The segments' accepted results do not fit together.
+    /// The groups' accepted results do not fit together.
     #[error(
-        "the segments' results do not form a valid proof: {0}; submit again, and report the \
+        "the groups' results do not form a valid proof: {0}; submit again, and report the \
          evidence if it repeats"
     )]
     Pieces(String),

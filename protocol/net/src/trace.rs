@@ -75,7 +75,7 @@ pub fn hex(bytes: &[u8]) -> String {
     hex::encode(bytes)
 }
 
-/// Creates the span for a work item on a node. `work` is `kind/segment`.
+/// Creates the span for a work item on a node. `work` is `kind/group`.
 #[must_use]
 pub fn run_span(job: &[u8; 32], work: &str, epoch: u64, node: &str) -> Span {
     let trace = hex(&trace_id(job));

@@ -23,7 +23,7 @@ pub struct Deposit {
 
 impl Deposit {
     /// Number of felts in a deposit.
-    pub const FELTS: usize = 6;
+    pub(crate) const FELTS: usize = 6;
 
     /// Returns the fields as felts, in the order in which they start the `Deposited` event and are
     /// passed to `admit` and `reclaim`.

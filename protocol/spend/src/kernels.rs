@@ -39,7 +39,7 @@ fn coordinate_weights(factor: QM31) -> [QM31; PAD] {
 /// by round. The coefficient of degree `k`, from 1 to `DEGREE`, has the weight `r^k − rho`, where
 /// `r` and `rho` are the round's entries of `point` and `rho`.
 #[must_use]
-pub fn round_weights(rho: &[QM31; ROUNDS], point: &[QM31; ROUNDS]) -> Vec<QM31> {
+pub(crate) fn round_weights(rho: &[QM31; ROUNDS], point: &[QM31; ROUNDS]) -> Vec<QM31> {
     let weights_for_round = |(&rho, &r): (&QM31, &QM31)| {
         (0..DEGREE).scan(ONE, move |power, _| {
             *power *= r;

@@ -27,12 +27,12 @@ pub const ROWS: usize = 60;
 /// Number of columns packed into each row.
 pub const GROUPS: usize = 6;
 /// Number of links: the ways in which a step reads first-group columns of other steps.
-pub const LINKS: usize = 6;
+pub(crate) const LINKS: usize = 6;
 /// Number of readings: the kernels under which the prover sends each row's value. The groups come
 /// first, then the links.
 pub const READINGS: usize = GROUPS + LINKS;
 /// Total number of kernels. The last is the kernel of the round pads.
-pub const KERNELS: usize = READINGS + 1;
+pub(crate) const KERNELS: usize = READINGS + 1;
 /// Number of values that the prover sends: those of all rows, ordered by reading, and then the
 /// mask's under each kernel.
 pub const VALUES: usize = READINGS * ROWS + KERNELS;
@@ -51,7 +51,7 @@ pub const CELLS: usize = TAIL + GROUPS * STEPS + READINGS * PAD + ROUNDS * DEGRE
 /// log2 of the codeword length.
 pub const WORD_LOG: u32 = 13;
 /// Number of query positions that are drawn.
-pub const QUERIES: usize = 100;
+pub(crate) const QUERIES: usize = 100;
 /// Bits of grinding before the query positions are drawn.
 pub const GRINDING: u32 = 12;
 

@@ -16,7 +16,6 @@
 //! channels, and `h_hi` is the block's index.
 
 use super::builder::Builder;
-use super::descriptor::Decoder;
 use super::expr::Expr;
 use super::int16::RopeCache;
 use super::rotation_cache::RotationCache;
@@ -35,7 +34,7 @@ const INDEX_LOG: usize = 16;
 const OVERFLOW_LOG: usize = 14;
 /// Largest score shift g. It leaves space in Lambda's window for the `4096 ln T` by which Lambda
 /// can exceed the largest shifted score, for T tokens.
-pub const MAX_SCORE_SHIFT: usize = 7;
+pub(crate) const MAX_SCORE_SHIFT: usize = 7;
 /// Number of bits that the mix drops. For probabilities p and values v, `|sum p v| <= 2^18 * 2^11`,
 /// so dropping 14 bits leaves exactly 16 and nothing saturates.
 pub const MIX_SHIFT: usize = 14;
@@ -60,7 +59,7 @@ pub struct Heads {
 impl Heads {
     /// Returns log2 of the number of heads in one block of channels.
     #[must_use]
-    pub fn block_heads_log(&self) -> usize {
+    pub(crate) fn block_heads_log(&self) -> usize {
         self.channels.log - self.dim_log
     }
 }
@@ -83,21 +82,6 @@ pub struct ExpTables {
     pub(super) rotations: RotationCache,
     /// Cache of the int16 decoders' rotary coefficients.
     pub(super) rope_cache: RopeCache,
-}
-
-impl ExpTables {
-    /// Returns the coefficients of [`rotary::tables`](super::rotary::tables). They share their
-    /// allocation with the circuits that were built from these tables.
-    #[must_use]
-    pub fn rotation(
-        &self,
-        decoder: &Decoder,
-        gain: &[i32],
-        positions: &[u32],
-        pair_part: usize,
-    ) -> [Arc<Vec<i32>>; 4] {
-        self.rotations.tables(decoder, gain, positions, pair_part)
-    }
 }
 
 /// The committed columns of the score sub-circuit. Each field has one entry per block of heads.

@@ -172,7 +172,7 @@ impl Builder {
 
     /// Returns the circuit built so far.
     #[must_use]
-    pub const fn circuit(&mut self) -> &mut Circuit {
+    pub(crate) const fn circuit(&mut self) -> &mut Circuit {
         &mut self.circuit
     }
 
@@ -267,7 +267,7 @@ impl Builder {
     }
 
     /// Adds a registered parameter.
-    pub fn param(&mut self, values: &[i32]) -> u32 {
+    pub(crate) fn param(&mut self, values: &[i32]) -> u32 {
         let log_size = values.len().trailing_zeros() as usize;
         if !values.len().is_power_of_two() {
             self.fail_shape("a parameter block must have a power-of-two length");
@@ -359,7 +359,7 @@ impl Builder {
     /// weights could have two witnesses. Weights that pass the registration check never need the
     /// first combination.
     #[must_use]
-    pub fn distinct(&self, columns: Vec<TableColumn>) -> Vec<TableColumn> {
+    pub(crate) fn distinct(&self, columns: Vec<TableColumn>) -> Vec<TableColumn> {
         let without_first_row = |column| {
             if self.hidden_weights {
                 TableColumn::Later(Box::new(column))

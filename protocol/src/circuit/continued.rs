@@ -128,7 +128,7 @@ impl Text<'_> {
 
     /// Returns the index, in the whole text, of the first token of a link's completion.
     #[must_use]
-    pub fn first_checked(self) -> usize {
+    pub(crate) fn first_checked(self) -> usize {
         let prompt = self.input.sequences.first().map_or(0, |it| it.prompt);
         self.inherited().saturating_add(prompt as usize)
     }

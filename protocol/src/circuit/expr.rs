@@ -174,13 +174,13 @@ impl Expr {
 
     /// A sum: an uncommitted column that is computed by products.
     #[must_use]
-    pub fn sum(id: u32) -> Self {
+    pub(crate) fn sum(id: u32) -> Self {
         Self::source(Source::Sum(id))
     }
 
     /// The attention mask.
     #[must_use]
-    pub fn mask() -> Self {
+    pub(crate) fn mask() -> Self {
         Self::source(Source::Mask)
     }
 
@@ -245,7 +245,7 @@ impl Expr {
 
     /// Returns the largest number of factors in a monomial.
     #[must_use]
-    pub fn degree(&self) -> usize {
+    pub(crate) fn degree(&self) -> usize {
         self.terms().map(|t| t.factors.len()).max().unwrap_or(0)
     }
 
@@ -261,7 +261,7 @@ impl Expr {
     /// Replaces sources with constants, such as the entries of one table row, and merges the
     /// monomials that become equal.
     #[must_use]
-    pub fn substitute(&self, values: &[(Source, i64)]) -> Self {
+    pub(crate) fn substitute(&self, values: &[(Source, i64)]) -> Self {
         // Most factors lie outside the range of the substituted sources, and need no search.
         let sources = values.iter().map(|&(source, _)| source);
         let (Some(first), Some(last)) = (sources.clone().min(), sources.max()) else {

@@ -280,7 +280,7 @@ pub(crate) fn weight_product(
 }
 
 /// Adds the products of one matrix with several inputs of the same shape.
-pub fn weight_products(
+pub(crate) fn weight_products(
     builder: &mut Builder,
     name: &str,
     limbs: &[Factor],

@@ -177,7 +177,7 @@ struct RowColumns {
 
 /// One group of a norm's input channels: its limbs, low limb first, and a name for each block. A
 /// norm sums over the channels of all its groups.
-pub struct ChannelGroup {
+pub(crate) struct ChannelGroup {
     /// One logical column per limb. Its low variables index the rows.
     pub limbs: Vec<Logical>,
     /// One name per block.
@@ -276,7 +276,7 @@ pub fn norm(
 
 /// Adds the RMSNorm named `name` and returns its output `u` for each channel group. The input is
 /// given in limbs, has `2^vars` rows and has magnitude at most `bound`.
-pub fn rms_norm(
+pub(crate) fn rms_norm(
     builder: &mut Builder,
     name: &str,
     vars: usize,
@@ -325,7 +325,7 @@ pub fn rms_norm(
 
 /// Returns `sum limb_k 2^(8k)`, the value of 8-bit limbs.
 #[must_use]
-pub fn limb_sum(limbs: &[u32]) -> Expr {
+pub(crate) fn limb_sum(limbs: &[u32]) -> Expr {
     Expr::weighted(limbs.iter().enumerate().map(|(k, &l)| (l, 1 << (8 * k))))
 }
 

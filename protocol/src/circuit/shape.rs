@@ -25,7 +25,7 @@ const MAX_SIDE_TILES: usize = 1 << 13;
 
 /// Returns whether every side is a whole number of tiles, within the limit on their count.
 #[must_use]
-pub fn tiled(sides: &[usize], tile_log: u8) -> bool {
+pub(crate) fn tiled(sides: &[usize], tile_log: u8) -> bool {
     sides
         .iter()
         .all(|side| side.is_multiple_of(1 << tile_log) && side >> tile_log <= MAX_SIDE_TILES)
@@ -53,7 +53,7 @@ impl Blocks {
 
     /// Returns the number of variables of the block index.
     #[must_use]
-    pub fn hi(self) -> usize {
+    pub(crate) fn hi(self) -> usize {
         log2_ceil(self.count)
     }
 

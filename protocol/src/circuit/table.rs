@@ -210,7 +210,7 @@ impl TableColumn {
     /// Returns the smallest and largest value. For a [`Self::Later`] column the bounds may be
     /// slightly loose.
     #[must_use]
-    pub fn window(&self, log_size: usize) -> (i64, i64) {
+    pub(crate) fn window(&self, log_size: usize) -> (i64, i64) {
         let rows = 1i64 << log_size;
         let min_max = |f: &[i32]| {
             let (low, high) = f.iter().fold((i32::MAX, i32::MIN), |(low, high), &v| {
@@ -303,7 +303,7 @@ fn r1_unsaturated_mle<E: Element>(z: &[E], e: u8) -> E {
 impl Table {
     /// Returns whether both tables define their rows in the same way, whatever their names and tags.
     #[must_use]
-    pub fn has_same_rows(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_rows(&self, other: &Self) -> bool {
         let is_same = |(a, b): (&TableColumn, &TableColumn)| a.has_same_rows(b);
         self.log_size == other.log_size
             && self.columns.len() == other.columns.len()

@@ -13,7 +13,7 @@ pub(crate) struct BlockWeights<'a, E> {
 
 impl<'a, E: Element> BlockWeights<'a, E> {
     /// Starts with a point of at most 64 coordinates.
-    pub fn new(z: &'a [E]) -> Self {
+    pub(crate) fn new(z: &'a [E]) -> Self {
         Self {
             z,
             offset: 0,
@@ -22,7 +22,7 @@ impl<'a, E: Element> BlockWeights<'a, E> {
     }
 
     /// Returns `eq(offset >> log_size, z[log_size..])`.
-    pub fn of(&mut self, offset: u64, log_size: usize) -> E {
+    pub(crate) fn of(&mut self, offset: u64, log_size: usize) -> E {
         let vars = self.z.len();
         let changed_bits = (u64::BITS - (offset ^ self.offset).leading_zeros()) as usize;
         self.prefixes

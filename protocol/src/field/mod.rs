@@ -28,7 +28,7 @@ pub const ZERO: QM31 = QM31::from_u32_unchecked(0, 0, 0, 0);
 /// The multiplicative identity of QM31.
 pub const ONE: QM31 = QM31::from_u32_unchecked(1, 0, 0, 0);
 /// Size in bytes of a serialised QM31: four little-endian canonical M31 coordinates.
-pub const QM31_BYTES: usize = 16;
+pub(crate) const QM31_BYTES: usize = 16;
 
 /// Embeds a signed integer, reducing it mod p.
 #[must_use]

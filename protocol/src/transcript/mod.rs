@@ -90,7 +90,7 @@ impl<M: Machine> Transcript<M> {
 
     /// Returns whether challenges are stretched.
     #[must_use]
-    pub fn is_stretched(&self) -> bool {
+    pub(crate) fn is_stretched(&self) -> bool {
         self.is_stretched
     }
 

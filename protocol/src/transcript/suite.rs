@@ -39,7 +39,7 @@ pub mod domain {
     /// Absorbing 32-bit words.
     pub(crate) const ABSORB_U32S: u8 = 11;
     /// Hashing a large input before it is absorbed.
-    pub const LARGE: u8 = 12;
+    pub(crate) const LARGE: u8 = 12;
     /// Merkle leaves, in suites that have no personalisation field.
     pub(crate) const LEAF: u8 = 16;
     /// Leaves of joint trees, in suites that have no personalisation field.

@@ -175,14 +175,14 @@ pub fn put_count(out: &mut Vec<u8>, n: usize) {
 }
 
 /// Appends extension elements in canonical form.
-pub fn put_felts<'a>(out: &mut Vec<u8>, values: impl IntoIterator<Item = &'a QM31>) {
+pub(crate) fn put_felts<'a>(out: &mut Vec<u8>, values: impl IntoIterator<Item = &'a QM31>) {
     for v in values {
         out.extend_from_slice(&to_bytes(*v));
     }
 }
 
 /// Appends base-field elements in canonical form.
-pub fn put_base<'a>(out: &mut Vec<u8>, values: impl IntoIterator<Item = &'a M31>) {
+pub(crate) fn put_base<'a>(out: &mut Vec<u8>, values: impl IntoIterator<Item = &'a M31>) {
     for v in values {
         out.extend_from_slice(&v.0.to_le_bytes());
     }

@@ -76,7 +76,8 @@ impl<'a> Link<'a> {
         // as one tree with the parts of both.
         let roots = [old.group_roots(), new.group_roots()].concat();
         if BTreeSet::from_iter(&roots).len() < roots.len() {
-            return reject(if old.roots == new.roots {
+            let is_same = old.roots == new.roots && old.segment_digests == new.segment_digests;
+            return reject(if is_same {
                 "the registrations have the same root, so they need no link"
             } else {
                 "two layer groups of these registrations have the same root"

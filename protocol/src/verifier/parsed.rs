@@ -1,5 +1,5 @@
-//! Holds a whole proof as one [`Proof`], for the encoders of calldata and for tests that forge a part
-//! of it. Verdicts read the bytes piece by piece instead.
+//! Holds a whole proof as one [`Proof`], for the prover in one process, the encoders of calldata, and
+//! tests that forge a part of it. Verdicts read the bytes piece by piece instead.
 //!
 //! A [`SegmentProof`] lists σ after the points of its lines, and the last one of a group has the
 //! group's opening, both as in the proof's bytes.

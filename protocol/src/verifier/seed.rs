@@ -227,7 +227,7 @@ pub(super) struct RegistrationHashes {
 }
 
 impl RegistrationHashes {
-    pub fn new<S: HashSuite>(registration: &[u8], mode: u8) -> Self {
+    pub(crate) fn new<S: HashSuite>(registration: &[u8], mode: u8) -> Self {
         let model_id = Registered::id_from_bytes::<S>(registration);
         let state = *registration_transcript::<S>(registration, mode, &model_id).state();
         Self { model_id, state }

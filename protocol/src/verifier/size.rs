@@ -61,7 +61,7 @@ pub(super) struct SegmentSize {
 }
 
 impl SegmentSize {
-    pub fn of(circuit: &Circuit) -> Self {
+    pub(crate) fn of(circuit: &Circuit) -> Self {
         let layers = circuit.tree_log();
         let tile_log = circuit.tile_k_log + circuit.tile_n_log;
         let tiles = segment::registered_rows(circuit, tile_log).unwrap_or(0);
@@ -88,7 +88,7 @@ impl SegmentSize {
 
     /// Estimates the size of a span from the sizes of its segments, of which it has at least one. The
     /// result is slightly high, because it counts shared tables once per layer.
-    pub fn of_span(segments: &[Self], row_log: u8) -> Self {
+    pub(crate) fn of_span(segments: &[Self], row_log: u8) -> Self {
         let mut span = segments[0];
         for layer in &segments[1..] {
             // The layers of the LogUp tree and the rounds of the final sumcheck occur only once.
@@ -112,7 +112,7 @@ impl SegmentSize {
     }
 
     /// Returns the symbols that each oracle has at one position, in the order of [`Self::rows`].
-    pub fn symbols(&self, params: &OpeningParams) -> [Option<usize>; 3] {
+    pub(crate) fn symbols(&self, params: &OpeningParams) -> [Option<usize>; 3] {
         let mut rows = self.rows(params);
         rows[2] += usize::from(params.tail > 0) * FRESH_ROWS;
         rows.map(|rows| (rows > 0).then(|| rows + params.salt as usize))
@@ -120,7 +120,7 @@ impl SegmentSize {
 
     /// Returns the bytes of the claims and of the opening's row step, with `round_values` values in
     /// each LogUp round.
-    pub fn bytes(&self, params: &OpeningParams, round_values: usize) -> usize {
+    pub(crate) fn bytes(&self, params: &OpeningParams, round_values: usize) -> usize {
         let [weight_vars, table_vars, value_vars] = self.rows(params).map(row_vars);
         let has_pads = params.tail > 0;
         let pads = usize::from(has_pads) * ((4 + self.multiplied_felts) * FELT + COUNT);

@@ -163,8 +163,8 @@ pub(super) fn opening_budget_of(model: &Registered, text: Text<'_>) -> Vec<Entry
 
 fn opening_budget_with(model: &Registered, segments: Segments, states: usize) -> Vec<Entry> {
     // Committed function tables add at most one oracle per segment.
-    let registered_segments = model.segment_roots().len();
-    let weight_oracles = model.segment_roots().iter().flatten().count();
+    let registered_segments = model.roots.len();
+    let weight_oracles = model.roots.iter().flatten().count();
     let value_and_table_oracles = registered_segments * (1 + usize::from(model.tables.is_some()));
     let later_passes = model.descriptor.layer_count() * (segments.passes() - 1);
     let oracles = value_and_table_oracles + weight_oracles + 2 * later_passes + states;

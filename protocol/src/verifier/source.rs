@@ -49,7 +49,7 @@ pub(super) struct PieceCollector<'a, 'b> {
 }
 
 impl<'a, 'b> PieceCollector<'a, 'b> {
-    pub fn new(reader: &'b mut Reader<'a>, pieces: &'b mut Vec<GroupProof>) -> Self {
+    pub(crate) fn new(reader: &'b mut Reader<'a>, pieces: &'b mut Vec<GroupProof>) -> Self {
         Self {
             reader,
             pieces,

@@ -424,6 +424,8 @@ pub fn check_input(decoder: &Descriptor, input: &PublicInput) -> Result<(), Veri
 pub fn check_text(decoder: &Descriptor, text: Text<'_>) -> Result<(), VerifyError> {
     let input = text.input;
     let reject = |reason: String| Err(VerifyError::Input(reason));
+    // A hidden token has the id `HIDDEN_ID`, which lies outside the vocabulary. Only a model with
+    // hidden weights can hide text.
     let has_hidden_weights = decoder
         .int16()
         .is_some_and(|decoder| decoder.hidden_weights);
@@ -437,6 +439,8 @@ pub fn check_text(decoder: &Descriptor, text: Text<'_>) -> Result<(), VerifyErro
             decoder.vocab()
         ));
     }
+    // Positions start again in each sequence, so the context length bounds the longest one, and not
+    // their sum.
     let longest = match decoder {
         Descriptor::Encoder(_) if !input.sequences.is_empty() => {
             return reject("an encoder takes one text, not sequences".to_owned());

@@ -15,7 +15,7 @@ fn a_registration_has_every_root_and_byte_of_its_file() {
         assert!(model.write() == golden.registration);
         assert_eq!(model.proof_version(), version);
         assert_eq!(model.ungrouped().is_none(), version == 4);
-        for (segment, &root) in model.segment_roots().iter().enumerate() {
+        for (segment, &root) in model.roots.iter().enumerate() {
             assert_eq!(model.weight_root(segment), root);
         }
     }
@@ -24,7 +24,7 @@ fn a_registration_has_every_root_and_byte_of_its_file() {
 #[test]
 fn a_segment_beyond_the_listed_roots_has_no_weights() {
     let mut model = GROUPS.model();
-    let last = model.segment_roots().len() - 1;
+    let last = model.roots.len() - 1;
     model.roots.truncate(last);
     assert_eq!(model.weight_root(last), None);
 }

@@ -36,8 +36,8 @@ pub struct Trial {
     pub model: [u8; 32],
     /// A `WorkKind` code.
     pub kind: u8,
-    /// Index of the model segment to work on.
-    pub segment: u32,
+    /// Index of the layer group to work on.
+    pub group: u32,
     /// The job specification.
     pub spec: Vec<u8>,
     /// Public data for this kind of work, as in `Assign::extra`.
@@ -78,7 +78,7 @@ pub struct GiveBack {
     pub reason: String,
 }
 
-/// Reports that the node is downloading the segment's weights before it starts the work. Renews the
+/// Reports that the node is downloading the group's weights before it starts the work. Renews the
 /// lease like `Progress`. Loading time does not count as work time, which starts when `permille`
 /// reaches 1000.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]

@@ -74,7 +74,7 @@ pub(crate) const SIGNATURE_BYTES: usize = 64;
 pub const MAX_ADDRESSES: usize = 8;
 /// Maximum number of coordinators in a [`PeerHello`]: the current members, plus those that have
 /// left or are joining.
-pub const MAX_PEERS: usize = 16;
+pub(crate) const MAX_PEERS: usize = 16;
 /// Maximum length of a `host:port` address. A DNS name has up to 253 bytes.
 pub const MAX_ADDRESS_BYTES: usize = 260;
 /// Maximum number of entries in one page of a list, chosen so that a page fits
@@ -103,7 +103,7 @@ pub const MAX_INPUTS: usize = 64;
 pub const MAX_HELD_EPOCHS: usize = 64;
 /// Maximum number of phases in a job report.
 pub const MAX_PHASES: usize = 64;
-/// Maximum number of work items in one response: every kind of work for one page of segments.
+/// Maximum number of work items in one response: every kind of work for one page of groups.
 pub const MAX_ITEMS: usize = MAX_PAGE * WorkKind::EVERY.len();
 /// Highest priority of a job.
 pub const MAX_PRIORITY: u8 = 9;

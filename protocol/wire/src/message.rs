@@ -86,7 +86,7 @@ impl WorkKind {
         Self::EVERY.into_iter().find(|kind| kind.code() == code)
     }
 
-    /// Returns the name used for display and in work ids (`job/kind/segment`).
+    /// Returns the name used for display and in work ids (`job/kind/group`).
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -131,8 +131,8 @@ pub struct Assign {
     pub model: [u8; 32],
     /// A [`WorkKind`] code.
     pub kind: u8,
-    /// Index of the model segment to work on.
-    pub segment: u32,
+    /// Index of the layer group to work on.
+    pub group: u32,
     /// The job's opaque specification.
     pub spec: BlobRef,
     /// Public data for this kind of work: the job's challenge once it is drawn, and empty before.
@@ -214,8 +214,8 @@ pub struct Holding {
     pub job: [u8; 32],
     /// A [`WorkKind`] code.
     pub kind: u8,
-    /// Index of the model segment.
-    pub segment: u32,
+    /// Index of the layer group.
+    pub group: u32,
     /// Public data that the work item was assigned with.
     pub extra: BlobRef,
     /// Inputs that the work item was assigned with.
@@ -288,8 +288,8 @@ pub struct SubmitOnce {
 pub struct JobAccepted {
     /// Id of the new job.
     pub job: [u8; 32],
-    /// Number of segments in the job.
-    pub segments: u32,
+    /// Number of layer groups in the job.
+    pub groups: u32,
 }
 
 /// A progress update for the client that watches a job.

@@ -95,8 +95,8 @@ pub struct WorkerEntry {
     pub job: [u8; 32],
     /// A [`WorkKind`](super::WorkKind) code.
     pub kind: u8,
-    /// Index of the model segment.
-    pub segment: u32,
+    /// Index of the layer group.
+    pub group: u32,
     /// Progress, 0 to 1000.
     pub permille: u32,
 }
@@ -122,15 +122,15 @@ pub struct JobEntry {
     pub job: [u8; 32],
     /// Model id.
     pub model: [u8; 32],
-    /// Number of segments.
-    pub segments: u32,
+    /// Number of layer groups.
+    pub groups: u32,
     /// A [`JobState`] code.
     pub state: u8,
     /// Submission time, seconds since 1970.
     pub submitted_unix_s: u64,
     /// End time, seconds since 1970; 0 while the job is active.
     pub ended_unix_s: u64,
-    /// Items accepted, by [`WorkKind`](super::WorkKind); at most `segments` each.
+    /// Items accepted, by [`WorkKind`](super::WorkKind); at most `groups` each.
     pub accepted: [u32; 4],
     /// Core-microseconds of accepted results, by kind.
     pub core_us: [u64; 4],
@@ -142,20 +142,20 @@ pub struct JobEntry {
     pub reason: String,
 }
 
-/// Admin request: lists a job's work items, starting at a segment.
+/// Admin request: lists a job's work items, starting at a group.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct JobItemsGet {
     /// Job id.
     pub job: [u8; 32],
-    /// Index of the first segment to list.
-    pub segment: u32,
+    /// Index of the first group to list.
+    pub group: u32,
 }
 
-/// Response to [`JobItemsGet`]: every work item of a range of segments. Empty if the job is not
-/// active or has no more segments.
+/// Response to [`JobItemsGet`]: every work item of a range of groups. Empty if the job is not
+/// active or has no more groups.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct JobItems {
-    /// The items, sorted by segment and then by kind.
+    /// The items, sorted by group and then by kind.
     pub items: Vec<ItemEntry>,
 }
 
@@ -164,8 +164,8 @@ pub struct JobItems {
 pub struct ItemEntry {
     /// A [`WorkKind`](super::WorkKind) code.
     pub kind: u8,
-    /// Index of the model segment.
-    pub segment: u32,
+    /// Index of the layer group.
+    pub group: u32,
     /// An [`ItemPhase`] code.
     pub phase: u8,
     /// Number of the node that holds the lease or produced the result; 0 for no node or for the
@@ -207,7 +207,7 @@ pub struct LogEntry {
     pub unix_ms: u64,
     /// Event type, such as `accepted`.
     pub event: String,
-    /// The work item as `kind/segment`; empty if not applicable.
+    /// The work item as `kind/group`; empty if not applicable.
     pub work: String,
     /// Epoch of the lease; 0 if not applicable.
     pub epoch: u64,

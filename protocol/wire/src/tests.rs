@@ -91,7 +91,7 @@ fn worker_entry() -> WorkerEntry {
         epoch: 17,
         job: ID_B,
         kind: WorkKind::Prove.code(),
-        segment: 5,
+        group: 5,
         permille: 250,
     }
 }
@@ -100,7 +100,7 @@ fn job_entry() -> JobEntry {
     JobEntry {
         job: ID_A,
         model: ID_B,
-        segments: 12,
+        groups: 12,
         state: JobState::Failed as u8,
         submitted_unix_s: 1_800_000_000,
         ended_unix_s: 1_800_000_060,
@@ -117,7 +117,7 @@ fn item_entry() -> ItemEntry {
     let phase = ItemPhase::Leased as u8;
     ItemEntry {
         kind,
-        segment: 5,
+        group: 5,
         phase,
         node: 3,
         permille: 250,
@@ -175,7 +175,7 @@ fn sample_messages() -> Vec<Message> {
             job: ID_A,
             model: ID_B,
             kind: WorkKind::Open.code(),
-            segment: 5,
+            group: 5,
             spec: blob(),
             extra: BlobRef::of(&[]),
             inputs: vec![blob(), BlobRef::of(b"abc")],
@@ -211,7 +211,7 @@ fn sample_messages() -> Vec<Message> {
         }),
         Message::JobAccepted(JobAccepted {
             job: ID_A,
-            segments: 12,
+            groups: 12,
         }),
         Message::Event(Event {
             job: ID_A,
@@ -360,7 +360,7 @@ fn sample_messages() -> Vec<Message> {
         }),
         Message::JobItemsGet(JobItemsGet {
             job: ID_A,
-            segment: 128,
+            group: 128,
         }),
         Message::JobItems(JobItems {
             items: vec![item_entry()],
@@ -377,7 +377,7 @@ fn sample_messages() -> Vec<Message> {
             epoch: 17,
             job: ID_A,
             kind: WorkKind::Prove.code(),
-            segment: 5,
+            group: 5,
             extra: blob(),
             inputs: vec![BlobRef::of(b"abc")],
         }),
@@ -482,7 +482,7 @@ fn trial() -> Trial {
         number: 3,
         model: ID_B,
         kind: WorkKind::Open.code(),
-        segment: 1,
+        group: 1,
         spec,
         extra,
         inputs,
@@ -623,7 +623,7 @@ fn invalid_messages_are_rejected_by_sender_and_receiver() {
             job: ID_A,
             model: ID_B,
             kind: 0,
-            segment: 0,
+            group: 0,
             spec,
             extra,
             inputs: vec![],
@@ -661,7 +661,7 @@ fn invalid_messages_are_rejected_by_sender_and_receiver() {
         }),
         Message::JobAccepted(JobAccepted {
             job: ID_A,
-            segments: 0,
+            groups: 0,
         }),
         Message::Event(Event {
             job: ID_A,

@@ -36,7 +36,7 @@ impl Message {
             Self::Goodbye(message) => check_text(&message.reason),
             Self::Holding(message) => check_holding(message),
             Self::ClientHello(message) => check_name(&message.name),
-            Self::JobAccepted(message) => require(message.segments > 0, "a job without segments"),
+            Self::JobAccepted(message) => require(message.groups > 0, "a job without layer groups"),
             Self::Event(message) => check_text(&message.phase)
                 .and(check_text(&message.text))
                 .and(require(
@@ -363,12 +363,9 @@ fn check_job_entry(message: &JobEntry) -> RuleResult {
         JobState::from_code(message.state).is_some(),
         "an unknown state of a job",
     )?;
-    require(message.segments > 0, "a job without segments")?;
+    require(message.groups > 0, "a job without layer groups")?;
     require(
-        message
-            .accepted
-            .iter()
-            .all(|done| *done <= message.segments),
+        message.accepted.iter().all(|done| *done <= message.groups),
         "more work items done than there are",
     )
 }

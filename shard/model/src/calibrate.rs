@@ -59,7 +59,7 @@ pub struct Calibration {
 
 impl Ranges {
     /// Widens the ranges to include `values`, a `channels x tokens` array.
-    pub fn extend(&mut self, values: &[f32], tokens: usize) {
+    pub(crate) fn extend(&mut self, values: &[f32], tokens: usize) {
         let rows = values.chunks_exact(tokens);
         if self.lo.is_empty() {
             self.lo = vec![f32::INFINITY; rows.len()];

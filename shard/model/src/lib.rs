@@ -14,6 +14,12 @@
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 #![deny(unsafe_code)]
 
+#[cfg(test)]
+extern crate self as obelysk_model;
+#[cfg(test)]
+#[path = "../../../tests/models/src/reference/mod.rs"]
+pub mod reference;
+
 pub mod biases;
 pub mod bounded_cache;
 pub mod bounds;
@@ -31,12 +37,12 @@ pub mod manifest;
 pub mod packed;
 pub mod quantise;
 pub mod random_model;
+pub mod seeded;
 pub mod source;
 pub mod steps;
 pub mod store;
 mod suppress;
 pub mod tables;
-pub mod tiny;
 pub mod toy;
 pub mod validate;
 pub mod vector;

@@ -207,7 +207,7 @@ impl PackedMatrix {
     /// Returns the distance between the starts of two input columns. Values beyond [`Self::inputs`]
     /// are zero padding.
     #[must_use]
-    pub fn stride(&self) -> usize {
+    pub(crate) fn stride(&self) -> usize {
         stride(self.inputs)
     }
 

@@ -242,21 +242,6 @@ pub fn set_rate(folder: &Path, blowup_log: u8) -> Result<(), StoreError> {
     write(&descriptor_path(folder), &encode(&descriptor))
 }
 
-/// Sets the row length of a stored model's commitments to `2^row_log`. The weights, scales and
-/// tiles do not change.
-///
-/// # Errors
-/// Fails if the descriptor cannot be decoded or a file cannot be read or written.
-pub fn set_row_log(folder: &Path, row_log: u8) -> Result<(), StoreError> {
-    let mut descriptor = read_descriptor(folder)?;
-    match &mut descriptor {
-        Descriptor::Encoder(d) => d.row_log = row_log,
-        Descriptor::Int8(d) => d.row_log = row_log,
-        Descriptor::Int16(d) => d.row_log = row_log,
-    }
-    write(&descriptor_path(folder), &encode(&descriptor))
-}
-
 pub(crate) fn descriptor_path(folder: &Path) -> PathBuf {
     folder.join("descriptor.bin")
 }

@@ -11,22 +11,22 @@ use std::sync::OnceLock;
 /// Number of rows of the exponential tables.
 pub(crate) const EXP_ROWS: usize = 1 << 16;
 /// `2^18`: the value of one in softmax weights, and the largest allowed row sum.
-pub(crate) const EXP_ONE: i32 = 1 << 18;
+pub const EXP_ONE: i32 = 1 << 18;
 /// First index at which the exponential is zero.
 #[cfg(test)]
 pub(crate) const EXP_ZERO: usize = 53_944;
 /// `E(-1)`.
 pub(crate) const EXP_MINUS_ONE: i32 = 262_208;
 /// First index of the inverse-root table.
-pub(crate) const RSQRT_LO: u32 = 16_320;
+pub const RSQRT_LO: u32 = 16_320;
 /// One past the last index of the inverse-root table.
-pub(crate) const RSQRT_HI: u32 = 65_280;
+pub const RSQRT_HI: u32 = 65_280;
 /// Upper bound on the L2 length of a norm's output: 32,001, plus the rounding error of 46,000
 /// channels (far more than the widest model has).
 pub const NORM_L2: i64 = 32_320;
 /// Scale of a norm's integer output `u = norm(x) * 32000 / sqrt(d)`, for width `d`. One unit of `u`
 /// is therefore `sqrt(d) / 32000`.
-pub const NORM_UNIT: f64 = 32_000.0;
+pub(crate) const NORM_UNIT: f64 = 32_000.0;
 
 /// Upper 128 bits of a 256-bit product: multiplication of fractions in units of 2^-128.
 fn mul_fraction(a: u128, b: u128) -> u128 {
@@ -135,7 +135,7 @@ pub fn rsqrt_table() -> Vec<i32> {
 }
 
 /// The inverse-root table, built once per process.
-pub(crate) fn rsqrt_ref() -> &'static Vec<i32> {
+pub fn rsqrt_ref() -> &'static Vec<i32> {
     static RSQRT: OnceLock<Vec<i32>> = OnceLock::new();
     RSQRT.get_or_init(|| {
         let cap = (32_000u64 << 14) * (32_000u64 << 14);
@@ -147,7 +147,7 @@ pub(crate) fn rsqrt_ref() -> &'static Vec<i32> {
 
 /// Exact GELU, `x Phi(x)`.
 #[must_use]
-pub fn gelu(x: f64) -> f64 {
+pub(crate) fn gelu(x: f64) -> f64 {
     0.5 * x * libm::erfc(-x * std::f64::consts::FRAC_1_SQRT_2)
 }
 
@@ -198,7 +198,7 @@ pub(crate) const GATE_MAX: i16 = 32_000;
 /// A gate's activation as a table: entry `y + 2^15` is `f(y / 2^f_in) * 2^f_out`, rounded half to
 /// even and clamped to `[-32000, 32000]`.
 #[must_use]
-pub(crate) fn gate_table(f: impl Fn(f64) -> f64, f_in: i32, f_out: i32) -> Vec<i16> {
+pub fn gate_table(f: impl Fn(f64) -> f64, f_in: i32, f_out: i32) -> Vec<i16> {
     let step = libm::exp2(-f64::from(f_in));
     let unit = libm::exp2(f64::from(f_out));
     let max = f64::from(GATE_MAX);
@@ -217,7 +217,7 @@ pub(crate) const CAP_MAX: i32 = (1 << 20) - 1;
 /// Soft cap of scores: entry `t + 2^15` is `cap tanh(t / cap)` in steps of 1/4096, with t in steps
 /// of `step`; rounded half to even and clamped to [`CAP_MAX`].
 #[must_use]
-pub(crate) fn score_cap_table(cap: f64, step: f64) -> Vec<i32> {
+pub fn score_cap_table(cap: f64, step: f64) -> Vec<i32> {
     let entry = |t: i32| (4096.0 * cap * libm::tanh(f64::from(t) * step / cap)).round_ties_even();
     (-32_768i32..32_768)
         .map(|t| (entry(t) as i32).clamp(-CAP_MAX, CAP_MAX))

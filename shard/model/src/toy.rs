@@ -1,15 +1,18 @@
-//! Generates tiny random integer models that pass the registration check, for protocol tests that
-//! do not need real weights. This file builds encoders; its submodules build int8 and int16
-//! decoders.
+//! Generates tiny random integer models that pass the registration check, for the trial of a node,
+//! the checks of a GPU and tests that do not need real weights. This file builds encoders, and its
+//! submodules build int16 decoders.
 //!
 //! A seed gives the same model on every machine: apart from the activation table, only integer
 //! arithmetic is used.
 
+#[cfg(test)]
+#[path = "../../../tests/models/src/toy/decoder.rs"]
 mod decoder;
 mod features;
 mod hybrid;
 mod int16;
 
+#[cfg(test)]
 pub use decoder::{DecoderToy, decoder, decoder_mut, decoder_of};
 pub use features::dense_block_features;
 pub use features::{
@@ -51,7 +54,7 @@ impl Prng {
     }
 
     /// Returns `n` values in `lo..=hi`.
-    pub(crate) fn vector(&mut self, n: usize, lo: i32, hi: i32) -> Vec<i32> {
+    pub fn vector(&mut self, n: usize, lo: i32, hi: i32) -> Vec<i32> {
         (0..n).map(|_| self.range(lo, hi)).collect()
     }
 }

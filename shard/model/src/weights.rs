@@ -10,7 +10,8 @@ mod delta;
 mod features;
 
 pub(crate) use delta::{delta_gates_matrix, delta_taps_matrix};
-pub(crate) use features::{LayerMatrices, expert_bias_matrix, router_matrix, stacked_matrix};
+pub use features::LayerMatrices;
+pub(crate) use features::{expert_bias_matrix, router_matrix, stacked_matrix};
 
 use obelysk_protocol::circuit::descriptor::{Decoder, Descriptor, Encoder, Int16Model};
 use std::ops::Range;
@@ -30,7 +31,7 @@ pub mod slot {
     /// Second feed-forward projection.
     pub const DOWN: usize = 5;
     /// Names in slot order.
-    pub const NAMES: [&str; 6] = ["q", "k", "v", "o", "up", "down"];
+    pub(crate) const NAMES: [&str; 6] = ["q", "k", "v", "o", "up", "down"];
 }
 
 /// Largest magnitude of an int16 weight, `127 * (1 + 256)`. Every weight in this range has a unique
@@ -80,7 +81,7 @@ impl Matrix {
     }
 
     /// Appends the weights of `rows` to `out` as 16-bit values.
-    pub fn widen(&self, rows: Range<usize>, out: &mut Vec<i16>) {
+    pub(crate) fn widen(&self, rows: Range<usize>, out: &mut Vec<i16>) {
         self.widen_cells(rows.start * self.inputs..rows.end * self.inputs, out);
     }
 
@@ -184,7 +185,7 @@ impl EmbedAxis {
 
 /// Returns the expected `(name, K, N)` of every matrix of an encoder layer, in slot order.
 #[must_use]
-pub fn layer_shapes(descriptor: &Encoder) -> [(&'static str, usize, usize); 6] {
+pub(crate) fn layer_shapes(descriptor: &Encoder) -> [(&'static str, usize, usize); 6] {
     let width = descriptor.width as usize;
     let ffn = descriptor.ffn as usize;
     [
@@ -277,7 +278,7 @@ pub(crate) fn decoder_shapes(descriptor: &Decoder) -> Vec<(String, usize, usize)
 /// Returns the expected `(name, K, N)` of an int8 decoder's embedding matrices, least significant
 /// limb first.
 #[must_use]
-pub fn decoder_embed_shapes(descriptor: &Decoder) -> Vec<(String, usize, usize)> {
+pub(crate) fn decoder_embed_shapes(descriptor: &Decoder) -> Vec<(String, usize, usize)> {
     let names = ["embed", "embed_high"]
         .into_iter()
         .take(usize::from(descriptor.embed.limbs));
@@ -294,10 +295,7 @@ pub fn decoder_embed_shapes(descriptor: &Decoder) -> Vec<(String, usize, usize)>
 
 /// Returns the expected `(name, K, N)` of every matrix in segment `index` of an int8 decoder.
 #[must_use]
-pub(crate) fn decoder_segment_shapes(
-    descriptor: &Decoder,
-    index: usize,
-) -> Vec<(String, usize, usize)> {
+pub fn decoder_segment_shapes(descriptor: &Decoder, index: usize) -> Vec<(String, usize, usize)> {
     match index {
         0 => decoder_embed_shapes(descriptor),
         l if l <= descriptor.layers.len() => decoder_shapes(descriptor),

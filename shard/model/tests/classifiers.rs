@@ -50,8 +50,12 @@ fn every_family_gives_the_labels_and_scores_of_transformers() {
             let state: Vec<f64> = first_token.map(|&value| value.into()).collect();
             let trace = infer::run(&model, &ids).unwrap();
             let encoder = model.descriptor.encoder().unwrap();
-            let reference =
-                infer::reference::embed(encoder, &model.weights.segments[0], &ids, trace.t_pad);
+            let reference = obelysk_test_models::reference::encoder::embed(
+                encoder,
+                &model.weights.segments[0],
+                &ids,
+                trace.t_pad,
+            );
             assert_eq!(reference.unwrap(), trace.embed);
             for (found, tolerance) in [
                 (heads.float.classify_floats(&state).unwrap(), 1e-5),

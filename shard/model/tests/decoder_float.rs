@@ -16,7 +16,7 @@ use obelysk_model::graph::FloatError;
 use obelysk_model::graph::decoder::FloatDecoder;
 use obelysk_model::graph::decoder_forward::{FINAL, Stage, forward, forward_from};
 use obelysk_model::import::import_model;
-use obelysk_model::tiny::{self, Family, Options, Rope, WeightFormat};
+use obelysk_test_models::tiny::{self, Family, Options, Rope, WeightFormat};
 use serde_json::{Value, json};
 use std::path::Path;
 use tempfile::TempDir;

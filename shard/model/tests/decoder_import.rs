@@ -5,7 +5,7 @@ use obelysk_model::graph::decoder::FloatDecoder;
 use obelysk_model::import::{
     DecoderSpec, HiddenAct, ImportError, ImportedModel, ModelConfig, end_tokens, import_model,
 };
-use obelysk_model::tiny::{self, ALL, FAMILIES, Family, Options, Rope, WeightFormat};
+use obelysk_test_models::tiny::{self, ALL, FAMILIES, Family, Options, Rope, WeightFormat};
 use safetensors::{Dtype, tensor::TensorView};
 use serde_json::{Value, json};
 use std::path::Path;

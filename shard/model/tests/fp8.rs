@@ -4,7 +4,7 @@ use obelysk_model::graph::decoder::FloatDecoder;
 use obelysk_model::import::{ImportError, ImportedModel, dequantised_from, import_model};
 use obelysk_model::quantise::QuantiseOptions;
 use obelysk_model::steps::{Plan, Steps};
-use obelysk_model::tiny::{self, Family, Options};
+use obelysk_test_models::tiny::{self, Family, Options};
 use safetensors::tensor::TensorView;
 use safetensors::{Dtype, SafeTensors};
 use serde_json::{Value, json};

@@ -5,9 +5,9 @@ use obelysk_model::import::generation::{self, GenerationSettings, Treatment};
 use obelysk_model::import::{TextTokenizer, is_new_family};
 use obelysk_model::infer::BatchGenerator;
 use obelysk_model::infer::int16::stage::{Chunk, Prefix, Stage};
-use obelysk_model::tiny::{self, Family, Options};
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_test_models::tiny::{self, Family, Options};
 use serde_json::{Value, json};
 use std::path::Path;
 

@@ -10,12 +10,12 @@ use obelysk_model::import::{ImportError, ModelConfig, TextTokenizer, import_mode
 use obelysk_model::infer::int16;
 use obelysk_model::quantise::{QuantiseOptions, quantise_int16};
 use obelysk_model::steps::{Plan, Steps};
-use obelysk_model::tiny::Variant;
 use obelysk_model::toy::Prng;
 use obelysk_model::validate::{self, DEFAULT_RATE, EstimateOptions, Outcome};
 use obelysk_model::weights::Weights;
 use obelysk_model::{IntegerModel, StoredModel, store};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_test_models::tiny::Variant;
 use serde_json::json;
 use std::path::Path;
 use tempfile::TempDir;

@@ -6,9 +6,9 @@ use crate::families::write_model;
 use obelysk_model::import::{DecoderSpec, ModelConfig, import_model};
 use obelysk_model::quantise::QuantiseOptions;
 use obelysk_model::steps::Plan;
-use obelysk_model::tiny::Variant;
 use obelysk_model::validate::{self, DEFAULT_RATE, EstimateOptions, Outcome, ResourceEstimate};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_test_models::tiny::Variant;
 use serde_json::json;
 
 #[test]

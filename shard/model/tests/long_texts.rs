@@ -37,6 +37,7 @@ fn registration(name: &str, context: usize, groups: &[usize]) -> Registered {
     let descriptor = outline(&preset, context);
     let model = Registered {
         roots: vec![Some(Digest::default()); segment_count(&descriptor)],
+        segment_digests: Vec::new(),
         tables: None,
         security: SecurityParams::standard(descriptor.blowup_log()),
         manifest: Digest::default(),

@@ -5,9 +5,10 @@ use crate::real_weights;
 use obelysk_model::calibrate::{self, calibrate};
 use obelysk_model::graph::Graph;
 use obelysk_model::import::{ImportedModel, import_model};
-use obelysk_model::infer::{self, padded_length, reference};
+use obelysk_model::infer::{self, padded_length};
 use obelysk_model::quantise::{QuantiseOptions, Quantised, quantise};
 use obelysk_model::{IntegerModel, fidelity};
+use obelysk_test_models::reference::encoder as reference;
 
 fn calibrate_and_quantise(imported: &ImportedModel, graph: &Graph) -> Quantised {
     let sentences = calibrate::builtin_sentences();

@@ -5,7 +5,7 @@ use crate::decoder_import::{edit_json, import_and_build, rewrite_tensors};
 use crate::families::{assert_refused, write_model};
 use crate::slices::assert_slices_agree;
 use obelysk_model::import::dequantised_from;
-use obelysk_model::tiny::Variant;
+use obelysk_test_models::tiny::Variant;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

@@ -2,7 +2,7 @@
 
 use obelysk_model::import::{ModelConfig, import_model};
 use obelysk_model::preset::*;
-use obelysk_model::tiny::{self, ALL, Family, Options};
+use obelysk_test_models::tiny::{self, ALL, Family, Options};
 
 #[test]
 fn models_are_checked_against_their_preset() {

@@ -8,8 +8,8 @@ use obelysk_model::import::import_model;
 use obelysk_model::quantise::{
     QuantiseError, QuantiseOptions, Quantised, quantise_int16, quantise_with_text,
 };
-use obelysk_model::tiny::{self, Family, Options, Rope, WeightFormat};
 use obelysk_model::toy::Prng;
+use obelysk_test_models::tiny::{self, Family, Options, Rope, WeightFormat};
 use safetensors::SafeTensors;
 use std::path::Path;
 use tempfile::TempDir;

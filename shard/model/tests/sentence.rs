@@ -357,7 +357,7 @@ fn legacy_gamma_and_beta_norm_names_are_accepted() {
 
 #[test]
 fn a_decoder_published_as_an_embedding_model_is_rejected() {
-    use obelysk_model::tiny::{self, Family, Options};
+    use obelysk_test_models::tiny::{self, Family, Options};
     let folder = tempfile::tempdir().unwrap();
     tiny::write(
         Family::Qwen3,

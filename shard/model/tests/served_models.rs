@@ -4,8 +4,8 @@
 //! refused model those that decide the verdict.
 
 use crate::families::write_model;
-use obelysk_model::tiny::Variant;
 use obelysk_model::validate::{self, DEFAULT_RATE, EstimateOptions, Outcome};
+use obelysk_test_models::tiny::Variant;
 use serde_json::{Value, json};
 
 /// Returns the reasons for which a model with this `config.json` is refused, if any.

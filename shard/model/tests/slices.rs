@@ -5,7 +5,7 @@ use crate::families::write_model;
 use obelysk_model::graph::decoder::FloatDecoder;
 use obelysk_model::graph::decoder_forward::forward;
 use obelysk_model::import::ImportError;
-use obelysk_model::tiny::{self, Family, Options, Variant};
+use obelysk_test_models::tiny::{self, Family, Options, Variant};
 use serde_json::json;
 use std::path::Path;
 use tempfile::TempDir;

@@ -2,7 +2,7 @@
 //! its equivalent in format 1.0.
 
 use obelysk_model::import::{ImportError, TextTokenizer};
-use obelysk_model::tiny::{self, BOS, Family, Options};
+use obelysk_test_models::tiny::{self, BOS, Family, Options};
 use serde_json::{Value, json};
 
 /// The pattern at which tokenizers 1.0 splits for a byte-level vocabulary.

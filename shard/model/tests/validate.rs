@@ -2,11 +2,12 @@
 
 use obelysk_model::fetch::{Hub, Source, fetch};
 use obelysk_model::import::{EncoderConfig, HiddenAct, ModelConfig, Pooling, import_model};
+use obelysk_model::preset;
 use obelysk_model::preset::Preset;
 use obelysk_model::quantise::{QuantiseOptions, quantise_with_text};
-use obelysk_model::tiny::{self, ALL, Family, Options};
 use obelysk_model::validate::{self, *};
-use obelysk_model::{preset, toy};
+use obelysk_test_models::tiny::{self, ALL, Family, Options};
+use obelysk_test_models::toy;
 use std::path::Path;
 
 const OPTIONS: EstimateOptions = EstimateOptions {

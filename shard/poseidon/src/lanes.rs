@@ -36,7 +36,7 @@ pub trait Lanes: Copy {
 
 /// An instruction set that this CPU is known to support.
 #[derive(Clone, Copy, Debug)]
-pub struct InstructionSet(Kind);
+pub(crate) struct InstructionSet(Kind);
 
 #[derive(Clone, Copy, Debug)]
 enum Kind {
@@ -49,7 +49,7 @@ enum Kind {
 
 impl InstructionSet {
     /// Returns all supported instruction sets, fastest first.
-    pub fn all() -> impl Iterator<Item = Self> {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
         let kinds = [
             #[cfg(target_arch = "x86_64")]
             (Kind::Avx512, is_x86_feature_detected!("avx512f")),
@@ -63,12 +63,12 @@ impl InstructionSet {
     }
 
     /// Returns the fastest supported instruction set.
-    pub fn best() -> Self {
+    pub(crate) fn best() -> Self {
         Self::all().next().unwrap_or(Self(Kind::Scalar))
     }
 
     /// Applies the Poseidon permutation to every state.
-    pub fn permute(self, states: &mut [State]) {
+    pub(crate) fn permute(self, states: &mut [State]) {
         // SAFETY: a SIMD variant is only created by `all`, after it has detected CPU support.
         match self.0 {
             #[cfg(target_arch = "x86_64")]

@@ -97,7 +97,7 @@ fn with_borrow_margin(limbs: Limbs<u64>) -> Limbs<u64> {
 
 /// Permutes `states` in place, `L::COUNT` states at a time.
 #[inline(always)]
-pub fn permute<L: Lanes>(states: &mut [State]) {
+pub(crate) fn permute<L: Lanes>(states: &mut [State]) {
     let constants = &*CONSTANTS;
     for states in states.chunks_mut(L::COUNT) {
         let mut x = [[L::splat(0); LIMBS]; 3];

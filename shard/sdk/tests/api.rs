@@ -3,13 +3,13 @@
 #[path = "api/responses.rs"]
 mod responses;
 
-use obelysk_model::tiny::{self, Family, Options};
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_sdk::error::{ExpectationError, RegistrationError, RequestError};
 use obelysk_sdk::{
     DeviceChoice, Error, Event, HiddenParts, Home, Mode, Model, Prompt, ProveOptions,
     RegisterOptions, Rejection, Request, SamplingPolicy, Verified, Verifier, sampling,
 };
+use obelysk_test_models::tiny::{self, Family, Options};
 use std::sync::{Arc, Mutex};
 use tempfile::TempDir;
 

@@ -49,7 +49,7 @@ impl Rows {
     /// Returns a pad: the extension field element whose coordinates are the cells of `row` starting
     /// at `first`.
     #[must_use]
-    pub fn pad(&self, row: usize, first: usize) -> QM31 {
+    pub(crate) fn pad(&self, row: usize, first: usize) -> QM31 {
         QM31::from_m31_array(std::array::from_fn::<_, PAD, _>(|k| self.0[first + k][row]))
     }
 

@@ -169,7 +169,7 @@ impl Trace {
 
     /// Writes the base-4 digits of a value's limbs into `steps`, which are relative to step
     /// `half_start`. The columns `LOW + limb` and `HIGH + limb` hold the two bits of each digit.
-    pub fn digits(&mut self, half_start: usize, steps: Range<usize>, limbs: [M31; LIMBS]) {
+    pub(crate) fn digits(&mut self, half_start: usize, steps: Range<usize>, limbs: [M31; LIMBS]) {
         for (digit, step) in steps.enumerate() {
             for (limb, value) in limbs.iter().enumerate() {
                 self.0[LOW + limb][half_start + step] = (value.0 >> (2 * digit) & 1).into();

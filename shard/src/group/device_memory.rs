@@ -47,7 +47,7 @@ impl SpanNeeds {
     }
 
     /// Returns whether the step and the weights fit. `available` counts free memory and weights.
-    pub fn fit(&self, available: usize) -> bool {
+    pub(crate) fn fit(&self, available: usize) -> bool {
         self.remainder(available, MIN_WORKING_MEMORY_FACTOR) >= self.weight_bytes
     }
 
@@ -59,14 +59,14 @@ impl SpanNeeds {
     /// Returns how much of `free` bytes the next span's LogUp tree may take while this span is
     /// finished. That memory cannot be evicted, so this leaves twice the least working memory, and
     /// room to load all of the group's weights.
-    pub fn spare_bytes(&self, free: usize) -> usize {
+    pub(crate) fn spare_bytes(&self, free: usize) -> usize {
         self.remainder(free, 2 * MIN_WORKING_MEMORY_FACTOR)
             .saturating_sub(self.weight_bytes)
     }
 
     /// Returns the bytes of weights that may stay. Those of other groups stay only if the lookups
     /// then need no tiles.
-    pub fn weight_limit(&self, available: usize) -> usize {
+    pub(crate) fn weight_limit(&self, available: usize) -> usize {
         self.remainder(available, MIN_WORKING_MEMORY_FACTOR)
             .min(self.weight_bytes)
             .max(self.remainder(available, WORKING_MEMORY_FACTOR))

@@ -19,7 +19,11 @@ pub(crate) struct CommittedHistogram {
 }
 
 impl CommittedHistogram {
-    pub fn new<S: HashSuite, B: Backend>(backend: &B, code: CodeShape, rows: &[QM31]) -> Self {
+    pub(crate) fn new<S: HashSuite, B: Backend>(
+        backend: &B,
+        code: CodeShape,
+        rows: &[QM31],
+    ) -> Self {
         let plane = |plane: usize| rows.iter().map(move |row| row.to_m31_array()[plane]);
         let cells: Vec<M31> = (0..PLANES).flat_map(plane).collect();
         let oracle = std::iter::once_with(|| lay_out(backend, code, &cells));
@@ -28,14 +32,14 @@ impl CommittedHistogram {
     }
 
     /// Returns the committed rows.
-    pub fn load<B: Backend>(&self, backend: &B) -> CommittedValues<B> {
+    pub(crate) fn load<B: Backend>(&self, backend: &B) -> CommittedValues<B> {
         let mut rows = lay_out(backend, self.code, &self.cells);
         rows.set_tree_root(self.tree.root());
         rows
     }
 
     /// Returns the host memory in use.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         size_of_val(self.cells.as_slice()) + GroupTree::bytes(self.code.log_n()) as usize
     }
 }

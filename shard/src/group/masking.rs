@@ -60,7 +60,7 @@ pub(crate) struct MaskedSpan<B: Backend> {
 }
 
 impl<B: Backend> MaskedSpan<B> {
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.cached.as_ref().map_or(0, |_| self.witness_bytes)
     }
 

@@ -268,7 +268,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
 
     /// Makes room for the span at `index`. A GPU evicts other witnesses, then weights, and last what
     /// is retained of witnesses, and returns the bytes that weights may now take.
-    pub fn make_room(&mut self, index: usize, input: &PublicInput) -> Option<usize> {
+    pub(crate) fn make_room(&mut self, index: usize, input: &PublicInput) -> Option<usize> {
         self.fit_host_memory();
         let needs = self.needs(index, input)?;
         // Earlier spans have one step less to go than later ones.
@@ -306,7 +306,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     }
 
     /// Runs this device's spans without committing to them, and returns the last one's output.
-    pub fn forward(
+    pub(crate) fn forward(
         &mut self,
         input: &PublicInput,
         mut state: HiddenState<B>,
@@ -334,7 +334,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     }
 
     /// Computes the witnesses of this device's spans, and adds them to the group's tree of values.
-    pub fn commit(
+    pub(crate) fn commit(
         &mut self,
         input: &PublicInput,
         states: Vec<RelayChannels<HiddenState<B>>>,
@@ -388,7 +388,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     }
 
     /// Adds the witness at `index` to the tree. Returns `false` if another device has failed.
-    pub fn encode(&mut self, index: usize, tree: &mut ValueTreeRelay<B>) -> bool {
+    pub(crate) fn encode(&mut self, index: usize, tree: &mut ValueTreeRelay<B>) -> bool {
         let Some(CachedSegment::Ready(committed)) = &self.spans[index].cached else {
             return true;
         };
@@ -592,7 +592,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     ///
     /// Every fork starts from the seed, so no span waits for another. No span is verified here,
     /// because the receiver of the group's piece verifies all of it.
-    pub fn reduce(
+    pub(crate) fn reduce(
         &mut self,
         statement: &LazyStatement,
         seed: &Seed,
@@ -723,7 +723,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
 
     /// Returns the queried symbols of this device's spans; `open_group` adds the Merkle paths. It starts
     /// with the last span proved, because the most recently loaded data may still be cached.
-    pub fn answer(
+    pub(crate) fn answer(
         &mut self,
         input: &PublicInput,
         positions: &QueryPositions,
@@ -783,6 +783,8 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 model.evict_span(job::registered_span(self.layout, &span));
             }
         }
+        // This undoes the order of the visits, because the opening lists the spans from first to
+        // last.
         trees.rotate_right(self.moved_spans);
         trees.reverse();
         Ok(trees)
@@ -791,7 +793,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
 
 impl<B: Backend> AssignedSpan<B> {
     /// Returns the span's input hidden state, if the span starts at this segment.
-    pub fn state_before(&self, segment: usize) -> Option<Cow<'_, [i32]>> {
+    pub(crate) fn state_before(&self, segment: usize) -> Option<Cow<'_, [i32]>> {
         (self.span.start == segment).then(|| self.input_state.values())
     }
 
@@ -814,7 +816,7 @@ impl<B: Backend> AssignedSpan<B> {
             .unwrap_or(backend)
     }
 
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let state_bytes = if self.backend_with_input.is_some() {
             size_of::<i32>() * self.input_state.len()
         } else {

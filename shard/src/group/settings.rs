@@ -29,7 +29,7 @@ impl PipelineSettings {
         own_tree: None,
     };
 
-    pub fn of(registration: &Registered) -> Self {
+    pub(crate) fn of(registration: &Registered) -> Self {
         registration
             .ungrouped()
             .map_or(Self::GROUPS, ungrouped::group::settings)

@@ -15,14 +15,14 @@ pub(super) enum StoredState {
 }
 
 impl StoredState {
-    pub fn values(&self) -> Cow<'_, [i32]> {
+    pub(crate) fn values(&self) -> Cow<'_, [i32]> {
         match self {
             Self::Whole(values) => values.as_slice().into(),
             Self::Runs(runs) => runs.concat().into(),
         }
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         match self {
             Self::Whole(values) => values.len(),
             Self::Runs(runs) => runs.iter().map(|run| run.len()).sum(),

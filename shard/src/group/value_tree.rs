@@ -18,7 +18,7 @@ pub(crate) enum SpanParts<B: CommitKernels> {
 
 impl<B: CommitKernels> SpanParts<B> {
     /// Encodes a span's values.
-    pub fn of<S: HashSuite>(backend: &B, values: &CommittedValues<B>) -> Self {
+    pub(crate) fn of<S: HashSuite>(backend: &B, values: &CommittedValues<B>) -> Self {
         let _span = tracing::info_span!("encode").entered();
         let on_host = || Self::Host(values.leaf_parts::<S>(backend));
         values
@@ -42,7 +42,7 @@ pub(crate) struct ValueTreeBuilder<B: CommitKernels> {
 
 impl<B: CommitKernels> ValueTreeBuilder<B> {
     /// Starts a tree of `2^log_n` leaves over `part_count` spans.
-    pub fn new(log_n: u32, part_count: usize) -> Self {
+    pub(crate) fn new(log_n: u32, part_count: usize) -> Self {
         Self {
             log_n,
             part_count,
@@ -54,7 +54,7 @@ impl<B: CommitKernels> ValueTreeBuilder<B> {
     }
 
     /// Adds the next span, whose parts `backend` has computed.
-    pub fn push<S: HashSuite>(&mut self, backend: &B, parts: SpanParts<B>) {
+    pub(crate) fn push<S: HashSuite>(&mut self, backend: &B, parts: SpanParts<B>) {
         let _span = tracing::info_span!("encode").entered();
         match (parts, backend.joint_tree_kernels::<S>()) {
             (SpanParts::Host(parts), None) if self.on_device.is_none() => {
@@ -72,7 +72,7 @@ impl<B: CommitKernels> ValueTreeBuilder<B> {
     }
 
     /// Returns the whole tree. `backend` should be the one that added the last span.
-    pub fn finish<S: HashSuite>(self, backend: &B) -> JointTree {
+    pub(crate) fn finish<S: HashSuite>(self, backend: &B) -> JointTree {
         let _span = tracing::info_span!("encode").entered();
         match self.on_host {
             Some(builder) => builder.finish(),
@@ -81,7 +81,7 @@ impl<B: CommitKernels> ValueTreeBuilder<B> {
     }
 
     /// Like [`Self::finish`], without the lowest levels, which never leave a GPU.
-    pub fn finish_group<S: HashSuite>(self, backend: &B) -> GroupTree {
+    pub(crate) fn finish_group<S: HashSuite>(self, backend: &B) -> GroupTree {
         let _span = tracing::info_span!("encode").entered();
         if let Some(tree) = self.group_tree {
             return tree;
@@ -130,7 +130,12 @@ impl<B: CommitKernels> ValueTreeRelay<B> {
 
     /// Builds a group's tree from the rows of all its spans, which takes far less memory than adding
     /// them in turn. Returns `false` and changes nothing if the backend cannot.
-    pub fn add_all<S: HashSuite>(&self, backend: &B, spans: &[&B::Base], code: CodeShape) -> bool {
+    pub(crate) fn add_all<S: HashSuite>(
+        &self,
+        backend: &B,
+        spans: &[&B::Base],
+        code: CodeShape,
+    ) -> bool {
         let _span = tracing::info_span!("encode").entered();
         let Some(tree) = backend.pruned_joint_tree::<S>(spans, code) else {
             return false;
@@ -145,7 +150,7 @@ impl<B: CommitKernels> ValueTreeRelay<B> {
 
     /// Adds the parts of this device's next segment, once all earlier segments are in the tree.
     /// Returns `false` if the device of an earlier segment has failed.
-    pub fn add<S: HashSuite>(&mut self, backend: &B, values: &CommittedValues<B>) -> bool {
+    pub(crate) fn add<S: HashSuite>(&mut self, backend: &B, values: &CommittedValues<B>) -> bool {
         let parts = SpanParts::of::<S>(backend, values);
         let Some((previous, next)) = self.channels.next() else {
             return false;

@@ -40,6 +40,7 @@ pub fn row_log_for_pads(descriptor: &Descriptor) -> Option<u8> {
                 ..model.clone()
             }),
             roots: Vec::new(),
+            segment_digests: Vec::new(),
             tables: None,
             security: SecurityParams::with_tails(model.blowup_log),
             manifest: Digest::default(),
@@ -71,6 +72,7 @@ pub(super) fn check_model(registered: &Registered) -> Result<(), VerifyError> {
     let model = Registered {
         security,
         roots,
+        segment_digests: Vec::new(),
         epoch: Some([0; 16]),
         ..registered.clone()
     };

@@ -45,10 +45,8 @@ pub fn register_hidden<S: HashSuite, E: WeightEncoder>(
     dir: &Path,
     progress: &dyn Fn(usize),
 ) -> Result<Registered, E::Error> {
-    let mut registered = uncommitted_registration(model, None, security, manifest, secret)?;
-    registered.roots =
-        commit_weights_with::<S, E>(encoder, &registered, model, secret, dir, progress)?;
-    Ok(registered)
+    let registered = uncommitted_registration(model, None, security, manifest, secret)?;
+    commit_weights_with::<S, E>(encoder, &registered, model, secret, dir, progress)
 }
 
 /// Checks the model and derives its epoch. The registration still needs its roots, from
@@ -68,6 +66,7 @@ pub fn uncommitted_registration(
     let mut registered = Registered {
         descriptor: descriptor.clone(),
         roots: Vec::new(),
+        segment_digests: Vec::new(),
         tables: None,
         security,
         manifest,
@@ -108,7 +107,7 @@ fn groups_error(error: GroupsError) -> RegisterError {
     RegisterError::Epoch(VerifyError::Input(error.to_string()))
 }
 
-/// Commits to the weights of every segment and returns [`Registered::roots`]. The registration
+/// Commits to the weights of every segment and returns the registration with their roots. It
 /// must be complete except for those, which may be blank roots that name its groups.
 ///
 /// # Errors
@@ -116,7 +115,7 @@ fn groups_error(error: GroupsError) -> RegisterError {
 pub fn commit_weights<S: HashSuite, B: Backend>(
     prover: &HidingProver<'_, B>,
     progress: &dyn Fn(usize),
-) -> Result<Vec<Option<Digest>>, RegisterError> {
+) -> Result<Registered, RegisterError> {
     let HidingProver {
         backend,
         registered,
@@ -138,9 +137,14 @@ pub fn commit_weights_with<S: HashSuite, E: WeightEncoder>(
     secret: &Key,
     dir: &Path,
     progress: &dyn Fn(usize),
-) -> Result<Vec<Option<Digest>>, E::Error> {
+) -> Result<Registered, E::Error> {
     if !registered.is_joint() {
-        return commit_separate_trees::<S, E>(encoder, registered, model, secret, dir, progress);
+        let roots =
+            commit_separate_trees::<S, E>(encoder, registered, model, secret, dir, progress)?;
+        return Ok(Registered {
+            roots,
+            ..registered.clone()
+        });
     }
     let groups = registered.groups();
     let mut roots = Vec::new();
@@ -165,7 +169,7 @@ pub fn commit_weights_with<S: HashSuite, E: WeightEncoder>(
     let committed = committed
         .with_group_roots(&groups, &roots)
         .map_err(groups_error)?;
-    Ok(committed.with_segment_digests(digests).roots)
+    Ok(committed.with_segment_digests(digests))
 }
 
 /// Like [`crate::registration::rebuild_group`], for hidden weights. `secret` must cover the group's

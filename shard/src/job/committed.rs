@@ -5,7 +5,7 @@ use crate::kernels::compact::CompactWitness;
 use crate::kernels::layer::WitnessBuffers;
 use crate::kernels::proof::ProofKernels;
 use crate::kernels::{CommitKernels, LeafParts};
-use crate::prover::commitment::{CommittedTree, CommittedValues, Oracle as _};
+use crate::prover::commitment::{CommittedTree, CommittedValues};
 use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::field::{QM31, ZERO};
 use obelysk_protocol::transcript::{Digest, HashSuite};
@@ -85,11 +85,6 @@ impl<B: Backend> Committed<B> {
     /// Sets the root of the group's tree of values, which the span's claims refer to.
     pub fn set_tree_root(&mut self, root: Digest) {
         self.values.set_tree_root(root);
-    }
-
-    /// Returns the number of rows of the witness.
-    pub fn row_count(&self) -> usize {
-        self.values.rows()
     }
 
     /// Returns the rows of the witness, laid end to end.

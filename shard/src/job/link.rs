@@ -113,7 +113,7 @@ impl<'a> From<&'a PublicInput> for JobInput<'a> {
 }
 
 impl<'a> JobInput<'a> {
-    pub fn text(self) -> Text<'a> {
+    pub(crate) fn text(self) -> Text<'a> {
         Text {
             input: self.input,
             prefix: self.link.map(|link| &link.prefix),

@@ -21,18 +21,18 @@ pub(crate) struct WitnessMemo {
 
 impl WitnessMemo {
     /// Returns the memory use in bytes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let columns = self.multiplicities.iter().flatten();
         columns.map(CompactValues::bytes).sum()
     }
 
     /// Frees the multiplicities.
-    pub fn evict(&mut self) {
+    pub(crate) fn evict(&mut self) {
         self.multiplicities = None;
     }
 
     /// Records that the witness is now needed only for the queries, which read no sums.
-    pub fn mark_proved(&mut self) {
+    pub(crate) fn mark_proved(&mut self) {
         self.is_proved = true;
     }
 

@@ -108,7 +108,7 @@ pub(super) struct CpuTrace {
 
 impl<'a> SegmentRun<'a> {
     /// Describes a segment with public weights, in the form that the registration prescribes.
-    pub fn new<S: HashSuite, B: Backend>(
+    pub(crate) fn new<S: HashSuite, B: Backend>(
         model: &'a LoadedModel<S, B>,
         job: JobInput<'a>,
         segment: usize,
@@ -140,7 +140,7 @@ impl<'a> SegmentRun<'a> {
     }
 
     /// Returns whether the backend computes this segment's witness and the input is valid.
-    pub fn runs_on<B: Backend>(&self, backend: &B) -> bool {
+    pub(crate) fn runs_on<B: Backend>(&self, backend: &B) -> bool {
         // Only a backend with a multiplier reads the registered weights in the forward pass.
         backend.multiplier().is_some() && self.is_input_valid()
     }
@@ -175,7 +175,7 @@ impl<'a> SegmentRun<'a> {
 
     /// Computes the witness on the backend. `circuit` comes from [`Self::circuit_for`], and has the
     /// mask column if there are random rows. The witness is that of `short`, if given.
-    pub fn on_backend<B: Backend>(
+    pub(crate) fn on_backend<B: Backend>(
         &self,
         backend: &B,
         circuit: &Circuit,
@@ -274,7 +274,7 @@ impl<'a> SegmentRun<'a> {
 
     /// Computes the witness on the CPU. `missed` is the reason why the backend gave none, if it was
     /// asked.
-    pub fn on_cpu<B: Backend>(
+    pub(crate) fn on_cpu<B: Backend>(
         &self,
         backend: &B,
         missed: Option<NoWitness>,

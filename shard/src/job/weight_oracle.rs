@@ -22,7 +22,7 @@ pub(super) enum WeightOracle<'a, B: CommitKernels> {
 
 impl<B: CommitKernels> WeightOracle<'_, B> {
     /// Returns the oracle, or `None` for a segment without matrices.
-    pub fn get(&self) -> Option<&dyn Oracle<B>> {
+    pub(crate) fn get(&self) -> Option<&dyn Oracle<B>> {
         match self {
             Self::InPlace(oracle) => Some(oracle),
             Self::Tiled(oracle) => Some(oracle.as_ref().as_ref()?),

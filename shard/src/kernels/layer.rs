@@ -296,74 +296,21 @@ pub trait LayerKernels: CommitKernels + ProofKernels {
     }
 
     /// Computes a segment's witness from its registered `weights`, which only an encoder's head
-    /// lacks. The result equals that of the CPU's executor and [`crate::witness`]. By default, it
-    /// comes from the methods below that compute one kind of segment each.
+    /// lacks. The result equals that of the CPU's executor and [`crate::witness`].
     ///
     /// # Errors
     /// [`NoWitness`], after which the caller repeats the segment on the CPU.
     fn segment_witness(
         &self,
-        input: WitnessInput<'_>,
-        weights: Option<&<Self as CommitKernels>::Int8>,
-        random_rows: Option<RandomRows<'_>>,
+        _input: WitnessInput<'_>,
+        _weights: Option<&<Self as CommitKernels>::Int8>,
+        _random_rows: Option<RandomRows<'_>>,
     ) -> Result<LayerValues<Self>, NoWitness> {
-        let compute = |weights| match input {
-            WitnessInput::EncoderLayer(input) => self.encoder_layer(input, weights),
-            WitnessInput::Int8Layer(input) => self.layer(input, weights),
-            WitnessInput::Int8Head(input) => self.head(input, weights),
-            WitnessInput::Int16Layer(input) => self.language_layer(input, weights),
-            _ => None,
-        };
-        weights
-            .filter(|_| random_rows.is_none())
-            .and_then(compute)
-            .ok_or(NoWitness::Unsupported)
+        Err(NoWitness::Unsupported)
     }
 
     /// Reports that the CPU has computed a segment for which [`Self::segment_witness`] failed with
     /// `reason`. If this returns, the CPU's result is used. A GPU aborts the step instead, so that
     /// the user learns of the fault and decides whether the CPU may take over.
     fn report_missed_witness(&self, _reason: NoWitness) {}
-
-    /// Computes an int8 decoder layer from the registered `weights`. The result equals that of
-    /// `obelysk_model::infer::decoder::layer` followed by [`crate::witness::decoder::columns`].
-    ///
-    /// Returns `None` if this backend does not compute layers or if no valid witness exists.
-    fn layer(
-        &self,
-        _input: LayerInput<'_>,
-        _weights: &<Self as CommitKernels>::Int8,
-    ) -> Option<LayerValues<Self>> {
-        None
-    }
-
-    /// Like [`Self::layer`], but equivalent to `obelysk_model::infer::layer` followed by
-    /// [`crate::witness::encoder::columns`].
-    fn encoder_layer(
-        &self,
-        _input: EncoderInput<'_>,
-        _weights: &<Self as CommitKernels>::Int8,
-    ) -> Option<LayerValues<Self>> {
-        None
-    }
-
-    /// Like [`Self::layer`], but equivalent to `obelysk_model::infer::int16::layer` followed by
-    /// [`crate::witness::int16::columns`].
-    fn language_layer(
-        &self,
-        _input: Int16Input<'_>,
-        _weights: &<Self as CommitKernels>::Int8,
-    ) -> Option<LayerValues<Self>> {
-        None
-    }
-
-    /// Like [`Self::layer`], but equivalent to `obelysk_model::infer::decoder::head`. Also returns
-    /// `None` if the model does not produce the checked tokens.
-    fn head(
-        &self,
-        _input: HeadInput<'_>,
-        _weights: &<Self as CommitKernels>::Int8,
-    ) -> Option<LayerValues<Self>> {
-        None
-    }
 }

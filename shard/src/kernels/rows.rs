@@ -95,7 +95,7 @@ pub(crate) fn table_column(column: &TableColumn, log_size: usize) -> Vec<M31> {
 
 /// Returns the attention mask, indexed by (query token, head, key token).
 #[must_use]
-pub fn mask_column(circuit: &Circuit) -> Vec<M31> {
+pub(crate) fn mask_column(circuit: &Circuit) -> Vec<M31> {
     let token_log = circuit.token_log;
     let heads_log = circuit.block_heads_log;
     (0..1usize << (2 * token_log + heads_log))

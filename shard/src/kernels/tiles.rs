@@ -30,7 +30,7 @@ pub(crate) struct Runs<'a> {
 impl<'a> Runs<'a> {
     /// Returns the digits of `len` weights of a run, from its weight `first` on.
     #[inline(always)]
-    pub fn digits(&self, run: usize, first: usize, len: usize) -> [&'a [i8]; 2] {
+    pub(crate) fn digits(&self, run: usize, first: usize, len: usize) -> [&'a [i8]; 2] {
         let start = run * self.stride + first;
         [
             &self.planes[0][start..][..len],

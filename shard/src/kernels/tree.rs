@@ -59,13 +59,13 @@ impl HostTree {
 
     /// Returns the number of levels above the leaves.
     #[must_use]
-    pub fn depth(&self) -> u32 {
+    pub(crate) fn depth(&self) -> u32 {
         self.depth
     }
 
     /// Returns the node at `(level, index)`.
     #[must_use]
-    pub fn node(&self, level: u32, index: usize) -> Digest {
+    pub(crate) fn node(&self, level: u32, index: usize) -> Digest {
         self.nodes[flat_index(self.depth, level, index)]
     }
 

@@ -13,7 +13,7 @@ const MAX_DOUBLED_TERMS: usize = 2;
 type Term<U> = (usize, Coordinates<U>);
 
 /// An affine function that is prepared for many evaluations.
-pub struct AffineMap<U: Unit> {
+pub(crate) struct AffineMap<U: Unit> {
     /// Zero and the constant term, in 64-bit lanes.
     constants: [Coordinates<U>; 2],
     terms: Vec<Term<U>>,
@@ -28,7 +28,7 @@ fn broadcast<U: Unit>(v: QM31, shift: u32) -> Coordinates<U> {
 impl<U: Unit> AffineMap<U> {
     /// Each term is the place of an input and its coefficient.
     #[inline(always)]
-    pub fn new(constant: QM31, terms: &[(usize, QM31)]) -> Self {
+    pub(crate) fn new(constant: QM31, terms: &[(usize, QM31)]) -> Self {
         let shift = u32::from(terms.len() <= MAX_DOUBLED_TERMS);
         let constant = broadcast::<U>(constant, shift);
         let mut map = Self {
@@ -43,7 +43,12 @@ impl<U: Unit> AffineMap<U> {
 
     /// Writes the function's value, or that of its linear part.
     #[inline(always)]
-    pub fn write(&self, inputs: &[PackedM31<U>], with_constant: bool, out: &mut PackedQM31<U>) {
+    pub(crate) fn write(
+        &self,
+        inputs: &[PackedM31<U>],
+        with_constant: bool,
+        out: &mut PackedQM31<U>,
+    ) {
         shared!(U => for k in 0..PackedM31::<U>::UNITS {
             let mut even = self.constants[usize::from(with_constant)];
             let mut odd = even;

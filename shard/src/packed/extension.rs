@@ -141,7 +141,7 @@ impl<U: Unit> Mul<Multiplier<U>> for PackedQM31<U> {
 impl<U: Unit> PackedQM31<U> {
     /// Hints that the pack will be read soon.
     #[inline(always)]
-    pub fn prefetch(&self) {
+    pub(crate) fn prefetch(&self) {
         for coordinate in &self.0 {
             U::prefetch(coordinate);
         }
@@ -188,7 +188,7 @@ impl<U: Unit> PackedQM31<U> {
 
     /// Writes the even elements of two packs, and the differences to the odd elements.
     #[inline(always)]
-    pub fn write_line(&self, next: &Self, at_zero: &mut Self, slope: &mut Self) {
+    pub(crate) fn write_line(&self, next: &Self, at_zero: &mut Self, slope: &mut Self) {
         shared!(U => for c in 0..4 {
             let (even, odd) = self.0[c].deinterleave(next.0[c]);
             at_zero.0[c] = even;
@@ -223,7 +223,7 @@ impl<U: Unit> PackedQM31<U> {
     /// Returns a pack with `v` in every lane.
     #[inline(always)]
     #[must_use]
-    pub fn broadcast(v: QM31) -> Self {
+    pub(crate) fn broadcast(v: QM31) -> Self {
         let [a, b, c, d] = v.to_m31_array();
         Self([
             PackedM31::broadcast(a),

@@ -13,7 +13,7 @@ use super::{N_LANES, PackedM31, Unit, difference, enabled, product, reduced, sum
 use obelysk_protocol::field::M31;
 
 /// log2 of the minimum row length, which is two packs.
-pub const MIN_LOG: u32 = 5;
+pub(crate) const MIN_LOG: u32 = 5;
 /// log2 of the largest block that stays in the L1 cache while all its layers are computed.
 const CACHE_BLOCK_LOG: usize = 12;
 /// log2 of the largest block that stays in the L2 cache, where a pass computes only one layer.

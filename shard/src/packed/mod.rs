@@ -181,7 +181,7 @@ impl<U: Unit> PackedM31<U> {
     /// Returns a pack with `v` in every lane.
     #[inline(always)]
     #[must_use]
-    pub fn broadcast(v: M31) -> Self {
+    pub(crate) fn broadcast(v: M31) -> Self {
         let v = U::splat(v.0);
         Self(packs!(U, _i => [v])[0])
     }
@@ -195,7 +195,7 @@ impl<U: Unit> PackedM31<U> {
 
     /// Loads the first sixteen elements of a slice.
     #[inline(always)]
-    pub fn load(v: &[M31]) -> Self {
+    pub(crate) fn load(v: &[M31]) -> Self {
         let words: &[u32] = cast_slice(&v[..N_LANES]);
         Self(packs!(U, i => [U::load(&words[i * U::LANES..])])[0])
     }
@@ -226,7 +226,7 @@ impl<U: Unit> PackedM31<U> {
     /// Interleaves two packs as `a0 b0 a1 b1 …` and returns the result in two packs.
     #[inline(always)]
     #[must_use]
-    pub fn interleave(self, other: Self) -> (Self, Self) {
+    pub(crate) fn interleave(self, other: Self) -> (Self, Self) {
         let [low, high] = packs!(U, i => [self.at_interleaved(&other, i), self.at_interleaved(&other, Self::UNITS + i)]);
         (Self(low), Self(high))
     }

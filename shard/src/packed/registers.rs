@@ -25,7 +25,7 @@ pub enum Kind {
 
 impl Registers {
     /// Returns all instruction sets that this CPU supports, fastest first.
-    pub fn all() -> Vec<Self> {
+    pub(crate) fn all() -> Vec<Self> {
         let mut supported = Vec::new();
         #[cfg(target_arch = "x86_64")]
         {
@@ -52,7 +52,7 @@ impl Registers {
     }
 
     /// Returns the fastest supported instruction set.
-    pub fn best() -> Self {
+    pub(crate) fn best() -> Self {
         static BEST: OnceLock<Registers> = OnceLock::new();
         *BEST.get_or_init(|| Self::all()[0])
     }

@@ -641,12 +641,6 @@ impl OracleWriter {
 }
 
 impl<B: CommitKernels> RegisteredOracle<B> {
-    /// Returns the size in bytes of the leaves for `rows` rows.
-    #[must_use]
-    pub fn leaf_bytes(code: CodeShape, rows: usize) -> usize {
-        (rows * 4) << code.log_n()
-    }
-
     /// Encodes the rows into a new file and returns the oracle. The codewords are stored if
     /// requested, but never for rows with random tails.
     ///
@@ -795,7 +789,7 @@ impl<B: CommitKernels> RegisteredOracle<B> {
     }
 
     /// Returns the size in bytes of one digit plane, that is, one digit of every value.
-    pub fn plane(&self) -> usize {
+    pub(crate) fn plane(&self) -> usize {
         self.file.rows << self.file.code.h
     }
 

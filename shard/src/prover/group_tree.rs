@@ -35,7 +35,7 @@ pub struct QueryPositions {
 impl QueryPositions {
     /// Wraps sorted, distinct queries into trees that have all their nodes.
     #[must_use]
-    pub fn exact(queried: &[usize]) -> Self {
+    pub(crate) fn exact(queried: &[usize]) -> Self {
         Self {
             queried: queried.to_vec(),
             wide: queried.to_vec(),

@@ -144,7 +144,7 @@ impl JointTree {
 
     /// Returns the size in bytes of the file of a tree with `2^log_n` leaves.
     #[must_use]
-    pub fn file_bytes(log_n: u32) -> u64 {
+    pub(crate) fn file_bytes(log_n: u32) -> u64 {
         HEADER_BYTES as u64 + size_of::<Digest>() as u64 * ((2 << log_n) - 1)
     }
 
@@ -228,7 +228,7 @@ impl JointTree {
     /// # Panics
     /// If a position is outside the tree.
     #[must_use]
-    pub fn paths(&self, positions: &[usize]) -> Vec<Digest> {
+    pub(crate) fn paths(&self, positions: &[usize]) -> Vec<Digest> {
         let nodes = self.flat();
         proof_nodes(self.depth, positions)
             .into_iter()
@@ -298,6 +298,7 @@ pub(crate) fn attach_paths<S: HashSuite>(
     for (first, root) in roots.iter().enumerate() {
         let is_in_tree =
             |i: usize| roots[i] == *root && layout.link_tree(i) == layout.link_tree(first);
+        // Each tree is handled once, at its first oracle.
         if (0..first).any(is_in_tree) {
             continue;
         }
@@ -311,6 +312,8 @@ pub(crate) fn attach_paths<S: HashSuite>(
                 .filter(|&width| width > params.salt as usize && width * positions.len() == symbols)
                 .ok_or(mismatch(oracle, MerkleError::Indices))
         };
+        // The verifier's own check runs here too, so that wrong symbols are traced to their tree
+        // before a proof leaves the prover.
         let checked = match trees.iter().find(|tree| tree.root() == *root) {
             Some(tree) => {
                 let parts = |&oracle: &usize| {

@@ -69,7 +69,7 @@ impl<'a> LimbProduct<'a> {
 impl NormProducts {
     /// Computes the Gram matrices. Returns `None` if other products read the same claims, or if a
     /// sum could exceed 32 bits.
-    pub fn new(circuit: &Circuit, points: &Points, columns: &[&[M31]]) -> Option<Self> {
+    pub(crate) fn new(circuit: &Circuit, points: &Points, columns: &[&[M31]]) -> Option<Self> {
         let mut products = Vec::new();
         let mut other_factors = Vec::new();
         for (index, product) in circuit.products.iter().enumerate() {
@@ -100,7 +100,7 @@ impl NormProducts {
         })
     }
 
-    pub fn contains(&self, product: usize) -> bool {
+    pub(crate) fn contains(&self, product: usize) -> bool {
         self.matrices.contains_key(&product)
     }
 
@@ -111,7 +111,7 @@ impl NormProducts {
         }
     }
 
-    pub fn bind(&mut self, r: QM31) {
+    pub(crate) fn bind(&mut self, r: QM31) {
         self.matrices.values_mut().for_each(|matrix| matrix.bind(r));
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct RoutedProduct {
 
 impl RoutedProduct {
     /// Returns the parts of `product` if it is routed.
-    pub fn detect(product: &Product) -> Option<Self> {
+    pub(crate) fn detect(product: &Product) -> Option<Self> {
         match product.factors[..] {
             [
                 Factor::Eq { offset, .. },
@@ -48,7 +48,7 @@ impl RoutedProduct {
     }
 
     /// Returns the gathered input. `token_weights` is `eq(rho, t)`.
-    pub fn gather<K: ProofKernels>(
+    pub(crate) fn gather<K: ProofKernels>(
         &self,
         backend: &K,
         circuit: &Circuit,

@@ -42,7 +42,7 @@ impl<'a> SparseProduct<'a> {
     ///
     /// # Errors
     /// `points` has no coordinates for the circuit's rows.
-    pub fn detect<K: ProofKernels>(
+    pub(crate) fn detect<K: ProofKernels>(
         backend: &K,
         circuit: &'a Circuit,
         product: &Product,

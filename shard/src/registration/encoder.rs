@@ -34,7 +34,7 @@ impl EncodeTask {
 
     /// Sets the registered root.
     #[must_use]
-    pub fn expecting(self, root: Digest) -> Self {
+    pub(crate) fn expecting(self, root: Digest) -> Self {
         Self {
             expected_root: Some(root),
             ..self

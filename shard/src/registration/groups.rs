@@ -174,6 +174,7 @@ pub fn register_groups<S: HashSuite, E: WeightEncoder>(
     let registered = Registered {
         descriptor: descriptor.clone(),
         roots: digests.clone(),
+        segment_digests: Vec::new(),
         tables: S::OPENS_TABLES.then(commit_tables).transpose()?,
         security,
         manifest,

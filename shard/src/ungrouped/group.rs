@@ -46,7 +46,7 @@ impl EarlierTrees {
         })
     }
 
-    pub fn value_roots(&self) -> Vec<Digest> {
+    pub(crate) fn value_roots(&self) -> Vec<Digest> {
         match self {
             Self::Separate(roots) => roots.clone(),
             Self::Single { values, .. } => vec![values.root()],

@@ -31,12 +31,12 @@ pub(crate) struct OwnTree {
 }
 
 impl OwnTree {
-    pub const DEFAULT: Self = Self {
+    pub(crate) const DEFAULT: Self = Self {
         max_codeword_bytes: MAX_RETAINED_CODEWORD_BYTES,
     };
 
     /// Encodes the rows and builds their tree.
-    pub fn build<S: HashSuite, B: CommitKernels>(
+    pub(crate) fn build<S: HashSuite, B: CommitKernels>(
         self,
         backend: &B,
         code: CodeShape,

@@ -3,7 +3,6 @@
 
 use super::single_tree::register_joint;
 use crate::kernels::CommitKernels;
-use crate::kernels::simd::Simd;
 use crate::prover::commitment::RegisteredWords;
 use crate::registration::{
     Codewords, Committer, RegisterError, WeightEncoder, check_provable, code_shape, encode,
@@ -94,6 +93,7 @@ pub fn register_with_codewords<S: HashSuite, E: WeightEncoder>(
     Ok(Registered {
         descriptor: descriptor.clone(),
         roots,
+        segment_digests: Vec::new(),
         tables,
         security,
         manifest,
@@ -102,28 +102,15 @@ pub fn register_with_codewords<S: HashSuite, E: WeightEncoder>(
 }
 
 impl Committer {
-    /// Commits a segment's weights on the CPU, writes their file and returns their root. Only the
-    /// tile size, row size and code rate of `layout` are read. The original weights are freed
-    /// before encoding starts.
+    /// Commits a segment's weights, writes their file and returns their root. Only the tile size, row
+    /// size and code rate of `layout` are read.
+    ///
+    /// The weights are freed before encoding starts, and `on_freed` is called then. An allocator that
+    /// retains memory can return it to the system, which lowers peak memory by the size of the weights.
     ///
     /// # Errors
-    /// [`RegisterError::Weights`] if a matrix does not consist of whole tiles, or an error if the
-    /// file cannot be written.
-    pub fn commit_weights(
-        &self,
-        layout: &Descriptor,
-        segment: usize,
-        weights: SegmentWeights,
-    ) -> Result<Digest, RegisterError> {
-        self.commit_weights_with(&Simd::default(), layout, segment, weights, &|| ())
-    }
-
-    /// Like [`Self::commit_weights`], with any encoder. Calls `on_freed` once the weights are
-    /// freed. An allocator that retains memory can then return it to the system, which lowers peak
-    /// memory by the size of the weights.
-    ///
-    /// # Errors
-    /// As [`Self::commit_weights`], or the encoder's error.
+    /// [`RegisterError::Weights`] if a matrix does not consist of whole tiles, the encoder's error, or
+    /// an error if the file cannot be written.
     pub fn commit_weights_with<E: WeightEncoder>(
         &self,
         encoder: &E,

@@ -65,7 +65,7 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
     ///
     /// # Errors
     /// As `open_weight_tree`.
-    pub fn weight_tree(&self) -> Result<JointTree, RegisterError> {
+    pub(crate) fn weight_tree(&self) -> Result<JointTree, RegisterError> {
         open_weight_tree(&self.registered, &self.dir)
     }
 }
@@ -243,6 +243,7 @@ impl<'a, S: HashSuite> JointRegistrar<'a, S> {
         let registered = Registered {
             descriptor: descriptor.clone(),
             roots: self.digests.clone(),
+            segment_digests: Vec::new(),
             tables: S::OPENS_TABLES.then(commit_tables).transpose()?,
             security,
             manifest,

@@ -61,7 +61,7 @@ pub(crate) struct WitnessParts {
 }
 
 impl WitnessParts {
-    pub const ALL: Self = Self {
+    pub(crate) const ALL: Self = Self {
         has_multiplicities: true,
         has_sums: true,
     };

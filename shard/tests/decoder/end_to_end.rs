@@ -7,12 +7,12 @@ use crate::common::{
     assert_false_completion_is_refused, assert_proof_is_deterministic, verified_proof,
     with_cheap_code,
 };
-use obelysk_model::toy::{self, DecoderToy};
 use obelysk_protocol::circuit::functions::FunctionLayout;
 use obelysk_protocol::circuit::{build, exp_tables, segment_count};
 use obelysk_protocol::transcript::{Blake2s, Poseidon252};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_shard::kernels::simd::Simd;
+use obelysk_test_models::toy::{self, DecoderToy};
 use obelysk_test_support::quick_or_long;
 use obelysk_test_support::sample;
 

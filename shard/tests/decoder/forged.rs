@@ -7,11 +7,11 @@ use super::forger::Forger;
 use super::toys::{SEQUENCE_LENGTHS, input, toys};
 use crate::common::with_cheap_code;
 use obelysk_model::IntegerModel;
-use obelysk_model::toy::{self, DecoderToy};
 use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::parsed::verify;
 use obelysk_shard::kernels::simd::Simd;
+use obelysk_test_models::toy::{self, DecoderToy};
 use obelysk_test_support::sample;
 
 /// Registers a toy model after applying `change` to it.

@@ -5,8 +5,8 @@
 use super::fixture::ModelFixture;
 use crate::common::SimdGrinder;
 use crate::equations;
+use obelysk_model::IntegerModel;
 use obelysk_model::infer::decoder::{DecoderTrace, run};
-use obelysk_model::{IntegerModel, toy};
 use obelysk_protocol::PROTOCOL_VERSION;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::segment::Circuit;
@@ -32,6 +32,7 @@ use obelysk_shard::prover::opening::{self, OpeningInput};
 use obelysk_shard::prover::segment;
 use obelysk_shard::registration::{code_shape, open_oracle};
 use obelysk_shard::witness::decoder::{self, Trace};
+use obelysk_test_models::toy;
 
 /// Returns the trace of one segment.
 pub fn segment_trace<'a>(

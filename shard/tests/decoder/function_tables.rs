@@ -9,7 +9,6 @@ use super::toys::{SEQUENCE_LENGTHS, input, toys};
 use crate::common::{SimdGrinder, with_cheap_code};
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::decoder::{DecoderTrace, run};
-use obelysk_model::toy::{self, decoder_mut, decoder_of};
 use obelysk_protocol::PROTOCOL_VERSION;
 use obelysk_protocol::circuit::functions::{FunctionLayout, claimed_functions, function_of};
 use obelysk_protocol::circuit::segment::Circuit;
@@ -54,6 +53,7 @@ use obelysk_shard::prover::opening::{
 use obelysk_shard::prover::{logup, product};
 use obelysk_shard::registration::{self, code_shape};
 use obelysk_shard::witness::decoder;
+use obelysk_test_models::toy::{self, decoder_mut, decoder_of};
 use std::sync::{Arc, Mutex, OnceLock};
 
 type Suite = Poseidon252;

@@ -4,10 +4,11 @@
 use super::forger::segment_trace;
 use super::toys::{SEQUENCE_LENGTHS, input, toys};
 use crate::common::{assert_segment_verifies, segment_input_at};
+use obelysk_model::IntegerModel;
 use obelysk_model::infer::decoder::run;
-use obelysk_model::{IntegerModel, toy};
 use obelysk_protocol::circuit::{self, PublicInput, exp_tables, segment_count};
 use obelysk_shard::witness::decoder;
+use obelysk_test_models::toy;
 use obelysk_test_support::sample;
 
 /// Runs the model on `input`, then proves and verifies each segment. `label` prefixes failures.

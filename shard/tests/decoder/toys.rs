@@ -2,8 +2,8 @@
 
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::decoder::generate;
-use obelysk_model::toy::{self, DecoderToy, Prng};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_test_models::toy::{self, DecoderToy, Prng};
 
 /// Returns toy models that together cover every option, both on and off. Each dimension that
 /// determines the order of attention channels in a proof has an odd factor in some model and an

@@ -3,14 +3,15 @@
 use super::models::{Checkpoint, checkpoint, files, options};
 use crate::decoder::fixture::{ModelFixture, TOY_SECURITY};
 use obelysk_model::infer::decoder::decode::InputToken;
-use obelysk_model::infer::decoder::{Session, generate_batch, run, run_reference};
-use obelysk_model::tiny::FAMILIES;
-use obelysk_model::toy::{decoder_mut, decoder_of};
+use obelysk_model::infer::decoder::{Session, generate_batch, run};
 use obelysk_model::{IntegerModel, StoredModel};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::registration::register;
+use obelysk_test_models::reference::decoder::run_reference;
+use obelysk_test_models::tiny::FAMILIES;
+use obelysk_test_models::toy::{decoder_mut, decoder_of};
 use obelysk_test_support::sample;
 
 #[test]

@@ -7,8 +7,8 @@
 use super::models::{Checkpoint, checkpoint, checkpoint_with, options, remaining_options};
 use obelysk_model::IntegerModel;
 use obelysk_model::fidelity::{DecoderFidelity, compare_decoder};
-use obelysk_model::tiny::{FAMILIES, Family};
-use obelysk_model::toy::{Prng, decoder_mut};
+use obelysk_test_models::tiny::{FAMILIES, Family};
+use obelysk_test_models::toy::{Prng, decoder_mut};
 use obelysk_test_support::sample;
 
 /// Number of texts, and number of tokens per text if the context length allows it.

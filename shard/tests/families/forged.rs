@@ -6,8 +6,6 @@ use crate::decoder::fixture::ModelFixture;
 use crate::decoder::forger::Forger;
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::decoder::{generate_batch, run};
-use obelysk_model::tiny::{Family, Options, Rope};
-use obelysk_model::toy::{decoder_mut, decoder_of};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::Rotated;
 use obelysk_protocol::circuit::rotary::rotation_bounds;
@@ -16,6 +14,8 @@ use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::parsed::verify;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::prove;
+use obelysk_test_models::tiny::{Family, Options, Rope};
+use obelysk_test_models::toy::{decoder_mut, decoder_of};
 
 type Fixture = ModelFixture<Blake2s, Simd>;
 

@@ -7,11 +7,11 @@ use obelysk_model::fidelity::{builtin_text, compare_decoder};
 use obelysk_model::import::{ImportedModel, ModelConfig, import_model};
 use obelysk_model::infer::generate_batch;
 use obelysk_model::quantise::{QuantiseOptions, quantise_with_text};
-use obelysk_model::tiny::{self, Family, Variant};
 use obelysk_model::{IntegerModel, calibrate};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_shard::kernels::simd::Simd;
+use obelysk_test_models::tiny::{self, Family, Variant};
 use obelysk_test_support::sample;
 use std::path::Path;
 

@@ -5,10 +5,10 @@ use obelysk_model::graph::decoder::FloatDecoder;
 use obelysk_model::import::{TextTokenizer, import_model};
 use obelysk_model::infer::decoder::generate_batch;
 use obelysk_model::quantise::{QuantiseOptions, Quantised, quantise_int8};
-use obelysk_model::tiny::{self, Family, Options, Rope, WeightFormat};
-use obelysk_model::toy::decoder_of;
 use obelysk_model::{IntegerModel, calibrate};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_test_models::tiny::{self, Family, Options, Rope, WeightFormat};
+use obelysk_test_models::toy::decoder_of;
 use std::path::Path;
 use tempfile::TempDir;
 

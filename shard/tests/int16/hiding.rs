@@ -476,14 +476,14 @@ fn values_sent_for_the_pad_row_are_uniform() {
     let mut registered = Registered {
         descriptor: model.descriptor.clone(),
         roots: Vec::new(),
+        segment_digests: Vec::new(),
         ..CASE.registered.clone()
     };
     let prover = HidingProver {
         model: &model,
         ..CASE.hiding_prover_for(&registered, dir.path())
     };
-    let segment_roots = commit_weights::<FixedChallenges, _>(&prover, &|_| ()).unwrap();
-    registered.roots = segment_roots;
+    registered = commit_weights::<FixedChallenges, _>(&prover, &|_| ()).unwrap();
     let prover = HidingProver {
         model: &model,
         ..CASE.hiding_prover_for(&registered, dir.path())

@@ -7,11 +7,12 @@ use super::toys::{input, toys};
 use crate::equations::column_index;
 use obelysk_model::IntegerModel;
 use obelysk_model::check::check;
-use obelysk_model::infer::int16::{ExpertsTrace, embed, head, layer_with_features, reference};
+use obelysk_model::infer::int16::{ExpertsTrace, embed, head, layer_with_features};
 use obelysk_model::toy::{Int16Toy, int16_of, int16_with_features, latent_features};
 use obelysk_protocol::circuit::descriptor::{Experts, LayerFeatures, SigmoidRouting, Slice};
 use obelysk_protocol::circuit::int16::{SigmoidTable, dimensions};
 use obelysk_protocol::field::signed;
+use obelysk_test_models::reference::int16 as reference;
 use obelysk_test_support::quick_or_long;
 
 /// The lookup that bounds the high bits of a difference of keys.

@@ -44,6 +44,7 @@ impl Case {
         let mut registered = Registered {
             descriptor,
             roots: Vec::new(),
+            segment_digests: Vec::new(),
             tables: None,
             security,
             manifest: [7; 32],
@@ -56,8 +57,7 @@ impl Case {
             dir: dir.path(),
             secret: &secret,
         };
-        let segment_roots = commit_weights::<Blake2s, _>(&prover, &|_| ()).unwrap();
-        registered.roots = segment_roots;
+        registered = commit_weights::<Blake2s, _>(&prover, &|_| ()).unwrap();
         Self {
             backend,
             model,

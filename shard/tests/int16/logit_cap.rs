@@ -7,7 +7,7 @@ use crate::decoder::fixture::ModelFixture;
 use crate::equations::column_index;
 use obelysk_model::IntegerModel;
 use obelysk_model::check::check;
-use obelysk_model::infer::int16::{run, run_reference};
+use obelysk_model::infer::int16::run;
 use obelysk_model::toy::{Int16Toy, int16_of, int16_with_features};
 use obelysk_protocol::circuit::descriptor::{Descriptor, LayerFeatures, SoftCap};
 use obelysk_protocol::circuit::{build, exp_tables};
@@ -15,6 +15,7 @@ use obelysk_protocol::field::signed;
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::witness::int16::{Trace, columns_without_multiplicities};
+use obelysk_test_models::reference::int16::run_reference;
 
 /// A cap of 2 for logits with 24 fractional bits, whose slope at zero is 1.
 pub const CAP: SoftCap = SoftCap::new(1 << 25, u64::MAX << 53);

@@ -46,6 +46,7 @@ fn all_proofs_and_two_links_open_fewer_symbols_than_a_tail_has() {
         let model = Registered {
             descriptor,
             roots,
+            segment_digests: Vec::new(),
             tables: None,
             security,
             manifest: [7; 32],

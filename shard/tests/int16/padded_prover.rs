@@ -91,6 +91,7 @@ impl Registrar {
         let registered = Registered {
             descriptor,
             roots: Vec::new(),
+            segment_digests: Vec::new(),
             tables: None,
             security,
             manifest: [7; 32],
@@ -103,7 +104,7 @@ impl Registrar {
             secret,
             dir: tempfile::tempdir().unwrap(),
         };
-        registrar.registered.roots = commit_weights::<S, _>(&registrar.prover(), &|_| ()).unwrap();
+        registrar.registered = commit_weights::<S, _>(&registrar.prover(), &|_| ()).unwrap();
         registrar
     }
 
@@ -111,7 +112,7 @@ impl Registrar {
     pub fn in_groups(mut self, sizes: &[usize]) -> Self {
         let groups = Groups::from_sizes(sizes.iter().copied()).unwrap();
         self.registered = self.registered.with_blank_groups(&groups).unwrap();
-        self.registered.roots = commit_weights::<Blake2s, _>(&self.prover(), &|_| ()).unwrap();
+        self.registered = commit_weights::<Blake2s, _>(&self.prover(), &|_| ()).unwrap();
         self
     }
 

@@ -7,7 +7,7 @@ use crate::common::at_half_rate;
 use crate::decoder::fixture::TOY_SECURITY;
 use crate::groups::grouped;
 use obelysk_model::IntegerModel;
-use obelysk_model::infer::int16::{Int16LayerTrace, run, run_reference};
+use obelysk_model::infer::int16::{Int16LayerTrace, run};
 use obelysk_model::toy::{self, Int16Toy, all_features, int16_of, int16_with_features};
 use obelysk_protocol::circuit::descriptor::{Descriptor, LayerFeatures};
 use obelysk_protocol::circuit::{self, LayerForm, exp_tables};
@@ -17,6 +17,7 @@ use obelysk_shard::group::{GroupProver, HiddenState, ProofSeed, ProverDevice};
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::witness::int16::{Trace, columns, columns_without_multiplicities};
 use obelysk_shard::witness::{WitnessError, count};
+use obelysk_test_models::reference::int16::run_reference;
 
 /// Returns a toy whose scores lose so few bits that many keys are beyond the exponential table.
 fn with_far_keys(toy: &Int16Toy, shift: u8) -> IntegerModel {

@@ -93,7 +93,7 @@ pub fn run(out: &Out, args: &SchedulerArgs) -> Result<()> {
                 job,
                 model: MODEL_ID,
                 spec,
-                segments: args.segments,
+                groups: args.segments,
             },
         );
     }
@@ -175,7 +175,7 @@ impl Simulation {
                 // Nodes have four different speeds. The lease number (epoch) adds deterministic
                 // jitter.
                 let duration_ms = 200 * (1 + u64::from(node.0 % 4)) + epoch * 37 % 100;
-                let name = [&job.0[..], &work.segment.to_le_bytes(), &[work.kind.code()]].concat();
+                let name = [&job.0[..], &work.group.to_le_bytes(), &[work.kind.code()]].concat();
                 self.schedule(
                     duration_ms / 2,
                     Input::Progress {

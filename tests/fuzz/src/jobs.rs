@@ -3,7 +3,6 @@
 
 use obelysk_coordinator::ProofChecker;
 use obelysk_model::IntegerModel;
-use obelysk_model::toy::{self, DecoderToy};
 use obelysk_net::engine::{Checker as _, GroupWork, Verdict};
 use obelysk_protocol::circuit::{Sequence, segment_count};
 use obelysk_protocol::verifier::groups::Groups;
@@ -12,6 +11,7 @@ use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::{NodeBackend, NodeSuite};
 use obelysk_shard::registration::{register, register_groups};
+use obelysk_test_models::toy::{self, DecoderToy};
 use std::sync::LazyLock;
 
 /// Output channel counts used to decode a commit: zero, and the toy encoder's.

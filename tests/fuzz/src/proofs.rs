@@ -65,6 +65,7 @@ static MODEL: LazyLock<Registered> = LazyLock::new(|| {
     Registered {
         descriptor: Descriptor::Encoder(encoder),
         roots: vec![Some([1; 32]), None],
+        segment_digests: Vec::new(),
         tables: None,
         security,
         manifest: [2; 32],

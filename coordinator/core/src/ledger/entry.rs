@@ -18,8 +18,8 @@ use crate::types::{JobId, Needs, Work};
 
 /// Version of the encoding.
 pub(super) const VERSION: u8 = 1;
-/// Maximum number of segments in a job, which is the limit for a proof.
-pub const MAX_SEGMENTS: u32 = 1 << 12;
+/// Maximum number of groups in a job, which is the limit for a proof.
+pub const MAX_GROUPS: u32 = 1 << 12;
 /// Maximum number of nodes listed as contributors to one proof, which is the number of nodes served
 /// at once.
 pub(crate) const MAX_USAGE_NODES: usize = 2048;
@@ -73,8 +73,8 @@ pub enum Entry {
         model: [u8; 32],
         /// The job's specification.
         spec: BlobRef,
-        /// Number of segments.
-        segments: u32,
+        /// Number of layer groups.
+        groups: u32,
         /// Unix time in seconds, by the proposer's clock.
         unix_s: u64,
     },
@@ -82,7 +82,7 @@ pub enum Entry {
     Accepted {
         /// The job's id.
         job: JobId,
-        /// The work item: a kind of work and a segment.
+        /// The work item: a kind of work and a group.
         work: Work,
         /// The result.
         piece: AcceptedResult,
@@ -91,14 +91,14 @@ pub enum Entry {
     Retracted {
         /// The job's id.
         job: JobId,
-        /// The work item: a kind of work and a segment.
+        /// The work item: a kind of work and a group.
         work: Work,
     },
     /// The challenge was drawn.
     Challenged {
         /// The job's id.
         job: JobId,
-        /// The results of all commit items, by segment.
+        /// The results of all commit items, by group.
         commits: Vec<BlobRef>,
         /// The blob that contains the Fiat-Shamir challenge.
         extra: BlobRef,
@@ -148,7 +148,7 @@ pub enum Entry {
         job: JobId,
         /// Priority from 0 to 9.
         priority: u8,
-        /// Memory that each segment needs, in bytes.
+        /// Memory that each group needs, in bytes.
         peak_bytes: Vec<u64>,
     },
     /// A machine's calibration result.
@@ -203,8 +203,8 @@ const BOUND: u8 = 13;
 /// The tag of an entry of records, which needs log format 2. The module `records` decodes it, not [`Entry`].
 pub(super) const RECORDS: u8 = 14;
 const RUN: u8 = 15;
-/// Maximum number of work items of a model: one per segment and kind of work.
-const MAX_ITEMS: usize = MAX_SEGMENTS as usize * WorkKind::EVERY.len();
+/// Maximum number of work items of a model: one per group and kind of work.
+const MAX_ITEMS: usize = MAX_GROUPS as usize * WorkKind::EVERY.len();
 
 impl Entry {
     /// Encodes the entry.
@@ -218,7 +218,7 @@ impl Entry {
                 number,
                 model,
                 spec,
-                segments,
+                groups,
                 unix_s,
             } => {
                 writer.u8(JOB_OPENED);
@@ -226,7 +226,7 @@ impl Entry {
                 writer.u64(*number);
                 writer.raw(model);
                 writer.blob(*spec);
-                writer.u32(*segments);
+                writer.u32(*groups);
                 writer.u64(*unix_s);
             }
             Self::Accepted {
@@ -352,13 +352,13 @@ impl Entry {
                 let number = reader.u64()?;
                 let model = reader.array()?;
                 let spec = reader.blob()?;
-                let segments = reader.u32().filter(|n| (1..=MAX_SEGMENTS).contains(n))?;
+                let groups = reader.u32().filter(|n| (1..=MAX_GROUPS).contains(n))?;
                 Self::JobOpened {
                     job,
                     number,
                     model,
                     spec,
-                    segments,
+                    groups,
                     unix_s: reader.u64()?,
                 }
             }
@@ -373,7 +373,7 @@ impl Entry {
             },
             CHALLENGED => {
                 let job = JobId(reader.array()?);
-                let commits = reader.blobs(MAX_SEGMENTS as usize)?;
+                let commits = reader.blobs(MAX_GROUPS as usize)?;
                 Self::Challenged {
                     job,
                     commits,
@@ -413,7 +413,7 @@ impl Entry {
                 Self::Sized {
                     job,
                     priority,
-                    peak_bytes: reader.list(MAX_SEGMENTS as usize, Reader::u64)?,
+                    peak_bytes: reader.list(MAX_GROUPS as usize, Reader::u64)?,
                 }
             }
             MEASURED => Self::Measured {
@@ -466,14 +466,14 @@ fn document_from_code(code: u8) -> Option<Document> {
 
 fn write_work(writer: &mut Writer, work: Work) {
     writer.u8(work.kind.code());
-    writer.u32(work.segment);
+    writer.u32(work.group);
 }
 
 fn read_work(reader: &mut Reader<'_>) -> Option<Work> {
     let kind = WorkKind::from_code(reader.u8()?)?;
     Some(Work::new(
         kind,
-        reader.u32().filter(|segment| *segment < MAX_SEGMENTS)?,
+        reader.u32().filter(|group| *group < MAX_GROUPS)?,
     ))
 }
 

@@ -19,13 +19,13 @@ impl Entry {
                 number,
                 model,
                 spec,
-                segments,
+                groups,
             } => Self::JobOpened {
                 job,
                 number,
                 model,
                 spec,
-                segments,
+                groups,
                 unix_s,
             },
             Fact::Accepted {

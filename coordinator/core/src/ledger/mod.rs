@@ -31,7 +31,7 @@ use crate::ticket_table::TicketChallenges;
 use crate::types::{JobId, Work};
 use bytes::{Reader, Writer};
 pub(crate) use entry::MAX_USAGE_NODES;
-pub use entry::{AcceptedResult, Entry, MAX_SEGMENTS, ProofUsage, SecretBytes};
+pub use entry::{AcceptedResult, Entry, MAX_GROUPS, ProofUsage, SecretBytes};
 pub use records::{MAX_RECORDS, RecordChanges, encode_records};
 pub use roster::{MAX_KNOWN, Roster};
 pub use runs::Run;
@@ -73,11 +73,11 @@ pub struct OpenJob {
     pub model: [u8; 32],
     /// The job's specification.
     pub spec: BlobRef,
-    /// Number of segments.
-    pub segments: u32,
+    /// Number of layer groups.
+    pub groups: u32,
     /// Unix time at which the job was opened, by the clock of the leader at that time.
     pub opened_unix_s: u64,
-    /// The job's priority and the memory that each segment needs, if they were given.
+    /// The job's priority and the memory that each group needs, if they were given.
     pub sized: Option<(u8, Vec<u64>)>,
     /// Accepted results that have not been retracted.
     pub accepted: BTreeMap<Work, AcceptedResult>,
@@ -111,8 +111,8 @@ pub struct EndedJob {
     pub model: [u8; 32],
     /// The job's specification. Its blob is no longer retained.
     pub spec: BlobRef,
-    /// Number of segments.
-    pub segments: u32,
+    /// Number of layer groups.
+    pub groups: u32,
     /// Unix time at which the job was opened, by the clock of the leader at that time.
     pub opened_unix_s: u64,
     /// Unix time at which the job ended, by the clock of the leader at that time.
@@ -253,14 +253,14 @@ impl Ledger {
                 number,
                 model,
                 spec,
-                segments,
+                groups,
                 unix_s,
             } => {
                 // A stored job that was spread over segments starts again as one group.
                 let is_restarted =
-                    |open: &OpenJob| segments == 1 && open.segments > 1 && open.spec == spec;
+                    |open: &OpenJob| groups == 1 && open.groups > 1 && open.spec == spec;
                 if let Some(open) = self.open_jobs.get_mut(&job).filter(|it| is_restarted(it)) {
-                    open.segments = segments;
+                    open.groups = groups;
                     open.accepted.clear();
                     open.challenge = None;
                     open.sized.iter_mut().for_each(|(_, bytes)| bytes.clear());
@@ -275,7 +275,7 @@ impl Ledger {
                         number,
                         model,
                         spec,
-                        segments,
+                        groups,
                         opened_unix_s: unix_s,
                         sized: requirements,
                         accepted,
@@ -292,7 +292,7 @@ impl Ledger {
                 if let Some(job) = self
                     .open_jobs
                     .get_mut(&job)
-                    .filter(|job| work.segment < job.segments)
+                    .filter(|job| work.group < job.groups)
                 {
                     // The first result stays until it is explicitly retracted.
                     job.accepted.entry(work).or_insert(result);
@@ -311,7 +311,7 @@ impl Ledger {
                 if let Some(job) = self
                     .open_jobs
                     .get_mut(&job)
-                    .filter(|job| commits.len() == job.segments as usize)
+                    .filter(|job| commits.len() == job.groups as usize)
                 {
                     job.challenge = Some((commits, challenge));
                 }
@@ -354,7 +354,7 @@ impl Ledger {
                 if let Some(job) = self
                     .open_jobs
                     .get_mut(&job)
-                    .filter(|job| peak_bytes.len() <= job.segments as usize)
+                    .filter(|job| peak_bytes.len() <= job.groups as usize)
                 {
                     job.sized = Some((priority, peak_bytes));
                 }
@@ -394,7 +394,7 @@ impl Ledger {
             number,
             model,
             spec,
-            segments,
+            groups,
             opened_unix_s,
             ..
         }) = self.open_jobs.remove(&id)
@@ -407,7 +407,7 @@ impl Ledger {
                 number,
                 model,
                 spec,
-                segments,
+                groups,
                 opened_unix_s,
                 ended_unix_s,
                 end: outcome,
@@ -428,12 +428,13 @@ impl Ledger {
     /// depends only on the state.
     fn entries(&self) -> Vec<Entry> {
         let mut entries = Vec::new();
+        // The entry that ends a job applies only to an open one, so each ended job is opened first.
         for (job, ended) in &self.ended_jobs {
             let &EndedJob {
                 number,
                 model,
                 spec,
-                segments,
+                groups,
                 opened_unix_s: unix_s,
                 ..
             } = ended;
@@ -442,7 +443,7 @@ impl Ledger {
                 number,
                 model,
                 spec,
-                segments,
+                groups,
                 unix_s,
             });
             let unix_s = ended.ended_unix_s;
@@ -466,7 +467,7 @@ impl Ledger {
                 number,
                 model,
                 spec,
-                segments,
+                groups,
                 opened_unix_s: unix_s,
                 ..
             } = open;
@@ -475,7 +476,7 @@ impl Ledger {
                 number,
                 model,
                 spec,
-                segments,
+                groups,
                 unix_s,
             });
             let requirements = open.sized.clone();

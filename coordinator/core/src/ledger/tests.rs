@@ -28,7 +28,7 @@ fn opened_entry(job: JobId, number: u64) -> Entry {
         number,
         model: [7; 32],
         spec: blob(1),
-        segments: 2,
+        groups: 2,
         unix_s: 1_800_000_000,
     }
 }

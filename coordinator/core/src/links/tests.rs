@@ -111,7 +111,7 @@ impl Cluster {
         work: Work,
         needs: &Needs,
     ) -> Result<BlobRef, String> {
-        let group = work.segment;
+        let group = work.group;
         let has_state = |text| self.retained.contains(&(node, text, group));
         if !link.required().is_none_or(has_state) {
             return Err(state_missing().to_string());
@@ -224,7 +224,7 @@ impl Cluster {
             job,
             model: MODEL,
             spec: BlobRef::of(&job.0),
-            segments: GROUPS,
+            groups: GROUPS,
         });
         job
     }

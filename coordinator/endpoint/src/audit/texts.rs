@@ -487,7 +487,7 @@ fn contains_in_order(text: &str, messages: &[Message]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use obelysk_model::tiny::{self, Family, Options};
+    use obelysk_test_models::tiny::{self, Family, Options};
 
     #[test]
     fn messages_that_the_template_refuses_differ_from_the_prompt() {

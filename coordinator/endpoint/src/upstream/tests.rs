@@ -8,7 +8,7 @@ use super::*;
 use crate::engine::Finish;
 use crate::error::ApiError;
 use engine_server::{Behaviour, Dialect, MockEngine, MockModel};
-use obelysk_model::tiny::{self, Family, Options};
+use obelysk_test_models::tiny::{self, Family, Options};
 use obelysk_test_support::http::{MockServer, Response};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

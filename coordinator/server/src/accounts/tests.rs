@@ -52,7 +52,7 @@ async fn open(state: &CoordinatorState, accounts: &Accounts, number: u8) -> JobI
         number: number.into(),
         model: [0; 32],
         spec: BlobRef::of(b"spec"),
-        segments: 1,
+        groups: 1,
         unix_s: 1,
     };
     log(state, opened).await;

@@ -21,7 +21,7 @@ const MAX_RECORDED: usize = 2 * MAX_NODES;
 /// The CPU time and memory that a node used for the calibration job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Calibration {
-    /// Core-microseconds by kind of work (forward, commit, prove, open), over all segments.
+    /// Core-microseconds by kind of work (forward, commit, prove, open), over all groups.
     pub(crate) core_us: [u64; 4],
     /// Largest peak memory of any step.
     pub(crate) peak_bytes: u64,

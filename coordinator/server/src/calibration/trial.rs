@@ -224,7 +224,7 @@ struct CalibrationRun<'a> {
 /// compares it with.
 struct Step {
     kind: WorkKind,
-    segment: u32,
+    group: u32,
     inputs: Vec<Vec<u8>>,
     expected: Option<Vec<u8>>,
     public_input: Vec<u8>,
@@ -236,19 +236,19 @@ impl CalibrationRun<'_> {
     async fn run(&mut self) -> Outcome<()> {
         let mut hidden_states: Vec<Vec<u8>> = Vec::new();
         let mut commits: Vec<Vec<u8>> = Vec::new();
-        let inputs_of = |hidden_states: &[Vec<u8>], segment: u32| -> Vec<Vec<u8>> {
-            segment
+        let inputs_of = |hidden_states: &[Vec<u8>], group: u32| -> Vec<Vec<u8>> {
+            group
                 .checked_sub(1)
-                .and_then(|segment| hidden_states.get(segment as usize))
+                .and_then(|group| hidden_states.get(group as usize))
                 .cloned()
                 .into_iter()
                 .collect()
         };
-        for segment in 0..self.trial.segments {
-            let inputs = inputs_of(&hidden_states, segment);
+        for group in 0..self.trial.groups {
+            let inputs = inputs_of(&hidden_states, group);
             let forward = Step {
                 kind: WorkKind::Forward,
-                segment,
+                group,
                 inputs: inputs.clone(),
                 expected: None,
                 public_input: Vec::new(),
@@ -256,7 +256,7 @@ impl CalibrationRun<'_> {
             let output = try_step!(self.run_step(forward));
             let commit = Step {
                 kind: WorkKind::Commit,
-                segment,
+                group,
                 inputs,
                 expected: Some(output.clone()),
                 public_input: Vec::new(),
@@ -268,12 +268,12 @@ impl CalibrationRun<'_> {
             Ok(public_input) => public_input,
             Err(failure) => return Ok(Err(failure)),
         };
-        for segment in 0..self.trial.segments {
-            let inputs = inputs_of(&hidden_states, segment);
-            let expected = hidden_states.get(segment as usize).cloned();
+        for group in 0..self.trial.groups {
+            let inputs = inputs_of(&hidden_states, group);
+            let expected = hidden_states.get(group as usize).cloned();
             let prove = Step {
                 kind: WorkKind::Prove,
-                segment,
+                group,
                 inputs,
                 expected,
                 public_input: public_input.clone(),
@@ -288,7 +288,7 @@ impl CalibrationRun<'_> {
         self.step_number += 1;
         let Step {
             kind,
-            segment,
+            group,
             inputs,
             expected,
             public_input,
@@ -300,13 +300,13 @@ impl CalibrationRun<'_> {
             number,
             model,
             kind: kind.code(),
-            segment,
+            group,
             spec: spec.clone(),
             extra: public_input.clone(),
             inputs: inputs.clone(),
         };
         write_message(self.send, &Message::Trial(message)).await?;
-        let step_name = format!("calibration, {} of segment {segment}", kind.name());
+        let step_name = format!("calibration, {} of layer group {group}", kind.name());
         let Ok(reply) = tokio::time::timeout(STEP_TIMEOUT, read_message(self.recv)).await else {
             let reason = format!(
                 "{step_name}: no answer within {} s; this machine is too slow or overloaded",
@@ -335,7 +335,7 @@ impl CalibrationRun<'_> {
         let check = move || {
             let inputs: Vec<&[u8]> = inputs.iter().chain(&expected).map(Vec::as_slice).collect();
             let verdict = match checker.job(&spec).ok().zip(GroupWork::from_kind(kind)) {
-                Some((job, work)) => job.check(work, segment, &inputs, &public_input, &done.output),
+                Some((job, work)) => job.check(work, group, &inputs, &public_input, &done.output),
                 None => Verdict::Reject("the coordinator cannot check this trial".to_owned()),
             };
             (verdict, done.output)

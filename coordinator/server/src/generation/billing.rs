@@ -222,9 +222,7 @@ mod tests {
                 id,
                 last: false,
                 speculated: false,
-                out_of_range: false,
-                wrapped: false,
-                listed: 0,
+                notes: Default::default(),
             };
             total.add(&meter.count(&token).unwrap());
         }

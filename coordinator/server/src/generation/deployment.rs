@@ -195,9 +195,7 @@ impl Deployment {
                 pass,
                 scored,
                 time,
-                out_of_range,
-                wrapped,
-                listed,
+                notes,
                 ..
             } => {
                 if let Some(sent) = self.sent_passes.remove(&(id, pass)) {
@@ -218,8 +216,7 @@ impl Deployment {
                 else {
                     return;
                 };
-                replica.note_out_of_range(&out_of_range, &wrapped);
-                replica.note_listed(listed);
+                replica.record_notes(notes);
                 replica
                     .handle_output(id, pass, payload, scored)
                     .map_err(|error| error.to_string())
@@ -280,9 +277,7 @@ impl Deployment {
                 id,
                 is_last: last,
                 speculated,
-                out_of_range,
-                wrapped,
-                listed,
+                notes,
             } => {
                 self.layout.note_token();
                 self.extend_draft(sequence, id, last);
@@ -291,9 +286,7 @@ impl Deployment {
                     id,
                     last,
                     speculated,
-                    out_of_range,
-                    wrapped,
-                    listed,
+                    notes,
                 });
             }
             PipelineOutput::Scored {

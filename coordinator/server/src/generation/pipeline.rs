@@ -21,10 +21,10 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use obelysk_net::identity::NodeKeyId;
-use obelysk_net::service::generate::Prompt;
+use obelysk_net::service::generate::{Prompt, TokenNotes};
 use obelysk_net::service::head::EncodedRequest;
 use obelysk_net::service::score::ScoredTokens;
-use obelysk_net::service::stages::{Chunk, MAX_PASS_ROWS, Prefix, from_payload};
+use obelysk_net::service::stages::{Chunk, MAX_PASS_ROWS, Prefix, SequenceNotes, from_payload};
 
 use super::drafts::{Draft, DraftRequest, Drafter, Source};
 use super::fairness::{Account, Amounts};
@@ -71,12 +71,7 @@ pub(super) enum PipelineOutput {
         is_last: bool,
         /// Whether the token came out of the same pass as the one before it.
         speculated: bool,
-        /// Whether a stage has wrapped or clipped a value in a row before the token.
-        out_of_range: bool,
-        /// Whether it has wrapped one.
-        wrapped: bool,
-        /// The size of the token's list, if its lists grow.
-        listed: u32,
+        notes: TokenNotes,
     },
     Scored {
         sequence: u64,
@@ -131,13 +126,9 @@ struct Sequence {
     is_draft: bool,
     /// Whether it is scored after the stages generated it, and may reuse their matrix products.
     is_repeat: bool,
-    /// The first row that a stage has reported as out of range since the last token.
-    first_out_of_range: Option<usize>,
-    /// The same for wrapped values alone.
-    first_wrapped: Option<usize>,
     has_growing_lists: bool,
-    /// The sizes of the growing lists of the tokens in the last stage's response.
-    listed: Vec<u32>,
+    /// The notes of all stages since the last token.
+    notes: SequenceNotes,
     outputs: Outputs,
 }
 
@@ -333,10 +324,8 @@ impl Pipeline {
                 is_own_text,
                 is_draft: false,
                 is_repeat,
-                first_out_of_range: None,
-                first_wrapped: None,
                 has_growing_lists,
-                listed: Vec::new(),
+                notes: SequenceNotes::default(),
                 outputs: Outputs::default(),
             },
         );
@@ -635,31 +624,20 @@ impl Pipeline {
         }
     }
 
-    /// Records a stage's report of each sequence's first row with a value out of range, and with a
-    /// wrapped one.
-    pub(super) fn note_out_of_range(
-        &mut self,
-        rows: &BTreeMap<u64, usize>,
-        wrapped: &BTreeMap<u64, usize>,
-    ) {
+    /// Adds a stage's notes to those of the stages before it.
+    pub(super) fn record_notes(&mut self, notes: BTreeMap<u64, SequenceNotes>) {
         let earliest =
-            |first: Option<usize>, row: Option<&usize>| first.iter().chain(row).min().copied();
-        for (number, row) in rows {
-            if let Some(sequence) = self.sequences.get_mut(number) {
-                sequence.first_out_of_range = earliest(sequence.first_out_of_range, Some(row));
-                sequence.first_wrapped = earliest(sequence.first_wrapped, wrapped.get(number));
-            }
-        }
-    }
-
-    /// Records the sizes of the growing lists of the tokens that the last stage is returning.
-    pub(super) fn note_listed(&mut self, listed: BTreeMap<u64, Vec<u32>>) {
-        for (number, sizes) in listed {
-            if let Some(sequence) = self.sequences.get_mut(&number)
-                && sequence.has_growing_lists
-                && sizes.len() <= MAX_PASS_ROWS
-            {
-                sequence.listed = sizes;
+            |first: Option<usize>, row: Option<usize>| first.into_iter().chain(row).min();
+        for (number, new) in notes {
+            let Some(sequence) = self.sequences.get_mut(&number) else {
+                continue;
+            };
+            let known = &mut sequence.notes;
+            known.first_out_of_range = earliest(known.first_out_of_range, new.first_out_of_range);
+            known.first_wrapped = earliest(known.first_wrapped, new.first_wrapped);
+            // Only the last stage chooses tokens, so the others report no sizes.
+            if sequence.has_growing_lists && (1..=MAX_PASS_ROWS).contains(&new.list_sizes.len()) {
+                known.list_sizes = new.list_sizes;
             }
         }
     }
@@ -860,9 +838,12 @@ impl Pipeline {
         let accepted = draft.iter().zip(chosen).take_while(|(a, b)| a == b).count();
         sequence.drafter.record(draft.len(), accepted);
         // The row may be that of a rejected draft. Any other is reported again with the next pass.
-        let first_out_of_range = sequence.first_out_of_range.take_if(|_| !chosen.is_empty());
-        let first_wrapped = sequence.first_wrapped.take_if(|_| !chosen.is_empty());
-        let listed = std::mem::take(&mut sequence.listed);
+        let first_out_of_range = sequence
+            .notes
+            .first_out_of_range
+            .take_if(|_| !chosen.is_empty());
+        let first_wrapped = sequence.notes.first_wrapped.take_if(|_| !chosen.is_empty());
+        let listed = std::mem::take(&mut sequence.notes.list_sizes);
         for (i, &id) in chosen.iter().take(accepted + 1).enumerate() {
             sequence.sent_rows = sequence.tokens.len();
             sequence.done_rows = sequence.tokens.len();
@@ -883,9 +864,11 @@ impl Pipeline {
                 id,
                 is_last,
                 speculated: i > 0,
-                out_of_range: first_out_of_range.is_some_and(|row| row < sequence.done_rows),
-                wrapped: first_wrapped.is_some_and(|row| row < sequence.done_rows),
-                listed: listed.get(i).copied().unwrap_or(0),
+                notes: TokenNotes {
+                    out_of_range: first_out_of_range.is_some_and(|row| row < sequence.done_rows),
+                    wrapped: first_wrapped.is_some_and(|row| row < sequence.done_rows),
+                    listed: listed.get(i).copied().unwrap_or(0),
+                },
             });
             if is_last {
                 self.cancel(number);

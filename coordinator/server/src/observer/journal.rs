@@ -16,7 +16,7 @@ use obelysk_coordinator_core::JobId;
 use obelysk_wire::BlobRef;
 use serde::{Deserialize, Serialize};
 
-/// Maximum size of a log file; one rotated file is kept beside it. A job of 100 segments on healthy
+/// Maximum size of a log file; one rotated file is kept beside it. A job of 100 groups on healthy
 /// nodes writes a tenth of this.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 /// Maximum number of jobs whose logs are retained. Beyond it, the oldest are deleted.
@@ -37,7 +37,7 @@ pub struct Entry {
     pub unix_ms: u64,
     /// One-word name of the event. See [`Entry::is_last`] for the events that end a job.
     pub event: String,
-    /// The work item, as `kind/segment`.
+    /// The work item, as `kind/group`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub work: String,
     /// The lease's epoch: the unique number of one assignment of a work item to a node.
@@ -68,8 +68,9 @@ pub struct Entry {
 pub struct JobSummary {
     /// Id of the model that the job proves.
     pub model: Id,
-    /// Number of segments.
-    pub segments: u32,
+    /// Number of layer groups.
+    #[serde(rename = "segments")]
+    pub groups: u32,
     /// Submission time, in seconds since the Unix epoch.
     pub submitted_unix_s: u64,
     /// Number of accepted work items of each kind: forward, commit, prove and open.
@@ -128,7 +129,7 @@ impl Entry {
 
     /// Returns the node's id.
     #[must_use]
-    pub fn node_id(&self) -> [u8; 32] {
+    pub(crate) fn node_id(&self) -> [u8; 32] {
         parse_hex32(&self.id).unwrap_or_default()
     }
 }
@@ -486,7 +487,7 @@ mod tests {
         let mut writer = writer(folder.path());
         let summary = JobSummary {
             model: Id([5; 32]),
-            segments: 6,
+            groups: 6,
             ..JobSummary::default()
         };
         writer

@@ -236,13 +236,10 @@ impl Observer {
     /// Observes an input before the scheduler processes it.
     pub(super) fn on_input(&self, input: &Input) {
         if let Input::JobSubmitted {
-            job,
-            model,
-            segments,
-            ..
+            job, model, groups, ..
         } = input
         {
-            return self.on_submitted(*job, *model, *segments);
+            return self.on_submitted(*job, *model, *groups);
         }
         self.timeline.on_input(input, unix_ms());
         let inner = &mut *self.inner();
@@ -374,7 +371,7 @@ impl Observer {
         let inner = &mut *self.inner();
         let record = inner.jobs.entry(job).or_default();
         record.summary = JobSummary {
-            segments: 1,
+            groups: 1,
             accepted: [0; 4],
             ..record.summary
         };
@@ -402,11 +399,11 @@ impl Observer {
         let trace = hex::encode(trace_id(&job.0));
         record.span = Some(tracing::info_span!(parent: None, "job", %job, trace));
         record.end_time = None;
-        let segments = open.segments;
+        let groups = open.groups;
         let submitted_unix_s = open.opened_unix_s;
         record.summary = JobSummary {
             model: Id(open.model),
-            segments,
+            groups,
             submitted_unix_s,
             ..JobSummary::default()
         };
@@ -453,7 +450,7 @@ impl Observer {
         }
     }
 
-    fn on_submitted(&self, job: JobId, model: [u8; 32], segments: u32) {
+    fn on_submitted(&self, job: JobId, model: [u8; 32], groups: u32) {
         let now_unix_s = unix_ms() / 1000;
         let owner = self.owner_name(job);
         let inner = &mut *self.inner();
@@ -467,12 +464,12 @@ impl Observer {
         record.end_time = None;
         record.summary = JobSummary {
             model: Id(model),
-            segments,
+            groups,
             submitted_unix_s: now_unix_s,
             ..JobSummary::default()
         };
         let summary = record.summary;
-        let text = format!("{segments} work items of each kind");
+        let text = format!("{groups} work items of each kind");
         self.log(
             record,
             job,
@@ -672,14 +669,14 @@ impl Observer {
         let inner = &mut *self.inner();
         let record = inner.jobs.entry(job).or_default();
         if record.end_time.is_none() {
-            let segments = ended.segments;
+            let groups = ended.groups;
             let submitted_unix_s = ended.opened_unix_s;
-            // The job was proved, so every segment has a result of all four kinds: forward, commit,
+            // The job was proved, so every group has a result of all four kinds: forward, commit,
             // prove and open.
-            let accepted = [segments; 4];
+            let accepted = [groups; 4];
             record.summary = JobSummary {
                 model: Id(ended.model),
-                segments,
+                groups,
                 submitted_unix_s,
                 accepted,
                 ..JobSummary::default()

@@ -10,7 +10,7 @@ impl Observer {
         let inner = &mut *self.inner();
         let record = inner.jobs.entry(job).or_default();
         record.end_time = entry.is_last().then(|| (unix_now(), entry.event == DONE));
-        // A restart finds the log's last number through its summary. One without segments is not listed.
+        // A restart finds the log's last number through its summary. One without groups is not listed.
         if entry.work.is_empty() || record.last_event_number == 0 {
             entry.job = Some(JobSummary::default());
         }

@@ -144,7 +144,7 @@ impl Timeline {
             .map(|(_, lease)| LeaseSpan {
                 job: Some(Id(lease.job.0)),
                 kind: lease.work.kind.name().to_owned(),
-                group: lease.work.segment,
+                group: lease.work.group,
                 node: lease.node_name.clone(),
                 start_unix_ms: lease.start_unix_ms,
                 loaded_unix_ms: lease.loaded_unix_ms,
@@ -193,7 +193,7 @@ mod tests {
             job: JOB,
             model: MODEL,
             spec: BlobRef::of(b"spec"),
-            segments: 2,
+            groups: 2,
         };
         feed(1, submission);
         feed(10, join(first));

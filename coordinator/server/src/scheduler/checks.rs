@@ -125,7 +125,7 @@ impl Scheduler {
                 let [spec, challenge, bytes] = slices(&blobs).try_into().ok()?;
                 let boundaries: Vec<&[u8]> = piece.boundaries.iter().map(|it| &it[..]).collect();
                 let piece = Piece {
-                    group: piece.work.segment,
+                    group: piece.work.group,
                     boundaries: &boundaries,
                     challenge,
                     bytes,
@@ -187,7 +187,7 @@ impl Scheduler {
                 let groups = checker.job(&spec).map_err(|e| e.to_string())?;
                 let item = GroupWork::from_kind(work.kind)
                     .ok_or_else(|| format!("internal error: {work} is no item of a group"))?;
-                if groups.is_oversized(item, work.segment, output.length) {
+                if groups.is_oversized(item, work.group, output.length) {
                     let reason = format!("{} bytes are too many for this result", output.length);
                     let verdict = Verdict::Reject(reason);
                     let charge = build_charge(author, job, work, epoch, &verdict);
@@ -205,7 +205,7 @@ impl Scheduler {
                 let [extra, output] = [needs.extra, output].map(|blob| load_blob(store, blob));
                 let extra = extra?;
                 let output = output?;
-                let verdict = groups.check(item, work.segment, &inputs, &extra, &output);
+                let verdict = groups.check(item, work.group, &inputs, &extra, &output);
                 if verdict != Verdict::Accept {
                     tracing::warn!(%job, %work, ?verdict, "result not accepted");
                     // Evidence is retained and shared with others, so it must not contain keys or
@@ -325,6 +325,7 @@ impl Scheduler {
                 reason,
             };
             let progress = |permille| {
+                // A full queue must not stall the engine, and the next report supersedes this one.
                 let _ = commands.try_send(Command::Core(Input::Progress {
                     node,
                     epoch,
@@ -342,7 +343,7 @@ impl Scheduler {
                     job: job.0,
                     model,
                     kind: work.kind,
-                    segment: work.segment,
+                    group: work.group,
                     spec,
                     extra,
                 };
@@ -370,6 +371,8 @@ impl Scheduler {
                         .to_owned(),
                 ))
             };
+            // Every outcome, even a panic, must reach the scheduler, which gives the referee no
+            // other item until this one ends.
             let input = catch_unwind(AssertUnwindSafe(attempt))
                 .unwrap_or_else(panicked)
                 .unwrap_or_else(|failure| match failure {
@@ -429,14 +432,14 @@ fn build_charge(
     let node = Id(author.id).to_string();
     let job = Id(job.0).to_string();
     let kind = work.kind.name().to_owned();
-    let segment = work.segment;
+    let group = work.group;
     let unix_s = unix_now();
     Charge {
         node,
         name: author.name,
         job,
         kind,
-        segment,
+        group,
         epoch,
         unix_s,
         disputed,
@@ -477,7 +480,7 @@ impl Assignment {
             epoch,
             job,
             model,
-            work: Work { kind, segment },
+            work: Work { kind, group },
             spec,
             needs,
         } = self;
@@ -487,7 +490,7 @@ impl Assignment {
             job: job.0,
             model,
             kind: WorkKind::code(kind),
-            segment,
+            group,
             spec,
             extra,
             inputs,

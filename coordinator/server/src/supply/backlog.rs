@@ -99,11 +99,11 @@ pub(super) fn add_stand_ins(
         item.state = ItemState::Ready;
     }
     let count = backlog.jobs.min(MAX_STAND_IN_JOBS);
-    let group = (backlog.estimate).divided(u64::from(count) * u64::from(job.segments));
+    let group = (backlog.estimate).divided(u64::from(count) * u64::from(job.groups));
     for _ in 0..count {
         let position = inventory.view.jobs.len().to_le_bytes();
         job.job = JobId(blake3::keyed_hash(&sample.0, &position).into());
-        costs.set_job_estimate(job.job, vec![group; job.segments as usize]);
+        costs.set_job_estimate(job.job, vec![group; job.groups as usize]);
         inventory.memory_needs.insert(job.job, need.clone());
         inventory.view.jobs.push(job.clone());
     }

@@ -64,8 +64,8 @@ impl Cluster {
     /// Adds a job with 100 items to prove.
     fn add_job(&mut self, model: Id<32>, memory_bytes: u64) {
         let job = JobId([self.inventory.view.jobs.len() as u8; 32]);
-        let item = |segment| ItemView {
-            work: Work::new(WorkKind::Prove, segment),
+        let item = |group| ItemView {
+            work: Work::new(WorkKind::Prove, group),
             state: ItemState::Ready,
             disputed: false,
             tries: 0,
@@ -73,7 +73,7 @@ impl Cluster {
         self.inventory.view.jobs.push(JobView {
             job,
             model: model.0,
-            segments: 100,
+            groups: 100,
             items: (0..100).map(item).collect(),
             challenged: true,
             finishing: false,

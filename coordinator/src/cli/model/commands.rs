@@ -424,7 +424,7 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
     let seed_grinding = stretching::seed_grinding(registered, &statement)?;
     let fidelity = fidelity_report(out, model);
     let roots: Vec<Option<String>> = registered
-        .segment_roots()
+        .roots
         .iter()
         .map(|root| root.as_ref().map(|r| hex(r)))
         .collect();

@@ -361,7 +361,7 @@ mod tests {
             waited_ms: 1,
             work: Work {
                 kind: WorkKind::Forward,
-                segment: 0,
+                group: 0,
             },
             needed: 2 << 30,
             most: 1 << 30,

@@ -4,7 +4,7 @@ use super::{MODEL, ids, machine_with_list};
 use crate::compressing::assert_fails;
 use crate::seeds::golden_path;
 use crate::toy::TestHome;
-use obelysk_model::tiny::{self, Family, Options};
+use obelysk_test_models::tiny::{self, Family, Options};
 use serde_json::json;
 
 #[test]

@@ -1,9 +1,9 @@
 //! Tests the treasury example against chosen ids, shortened answers, and replays.
 
 use super::{ARTIFACTS, MODEL, StandIn, ids};
-use obelysk_model::tiny::EOS;
 use obelysk_starknet::Felt;
 use obelysk_starknet::chain::STRK;
+use obelysk_test_models::tiny::EOS;
 use serde_json::json;
 
 const UNIT: u128 = 10_u128.pow(18);

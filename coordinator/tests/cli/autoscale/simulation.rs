@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 const TICK_S: u64 = 5;
-const SEGMENTS: u32 = 4;
-/// Seconds for a segment's forward, commit, prove and open items. A job takes 200 in all.
+const GROUPS: u32 = 4;
+/// Seconds for a group's forward, commit, prove and open items. A job takes 200 in all.
 const ITEM_S: [u64; 4] = [5, 10, 30, 5];
 const MODEL: [u8; 32] = [1; 32];
 /// The coordinator's defaults.
@@ -78,7 +78,7 @@ impl World {
             self.submitted = self.submitted.wrapping_add(1);
             let works = WorkKind::ALL
                 .into_iter()
-                .flat_map(|kind| (0..SEGMENTS).map(move |segment| Work::new(kind, segment)));
+                .flat_map(|kind| (0..GROUPS).map(move |group| Work::new(kind, group)));
             let items = works.map(|work| ItemView {
                 work,
                 state: ItemState::Ready,
@@ -88,7 +88,7 @@ impl World {
             self.view.jobs.push(JobView {
                 job: JobId([self.submitted; 32]),
                 model: MODEL,
-                segments: SEGMENTS,
+                groups: GROUPS,
                 items: items.collect(),
                 challenged: false,
                 finishing: false,

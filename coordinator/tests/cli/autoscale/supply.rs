@@ -4,13 +4,13 @@
 use crate::nodes::{Running, coordinator_with, node, token};
 use crate::replication::wait_until;
 use crate::toy::TestHome;
-use obelysk_model::tiny::{self, Family, Options};
 use obelysk_net::engine::{Engine, EngineError, WorkOutput, WorkRequest};
 use obelysk_net::identity::IdentityStore;
 use obelysk_node::Node;
 use obelysk_node::config::NodeSettings;
 use obelysk_node::model_cache::ModelStorage;
 use obelysk_runtime::models::model_folder::ModelFolder;
+use obelysk_test_models::tiny::{self, Family, Options};
 use serde_json::Value;
 use std::fs::File;
 use std::path::{Path, PathBuf};

@@ -4,7 +4,7 @@
 
 use crate::nodes::Running;
 use crate::toy::{RunOutput, TestHome};
-use obelysk_model::tiny::{self, Family, MIN_VOCAB, Options, Rope};
+use obelysk_test_models::tiny::{self, Family, MIN_VOCAB, Options, Rope};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, File};

@@ -4,7 +4,7 @@
 use super::session::{Request, Session, copy_private, expect_str, poll_until, smallest};
 use super::{folders_with, repository_path};
 use crate::nodes::{Running, node};
-use obelysk_model::tiny::Variant;
+use obelysk_test_models::tiny::Variant;
 use serde_json::{Value, json};
 use std::fs;
 use std::net::UdpSocket;

@@ -9,7 +9,7 @@ use crate::receipts::{CHAT, exchange, with};
 use crate::structured;
 use crate::toy::{RunOutput, TestHome};
 use crate::upstream::{InexactEngine, fetch_proof};
-use obelysk_model::tiny::{self, Family, Options};
+use obelysk_test_models::tiny::{self, Family, Options};
 use serde_json::json;
 
 const AUDIT: &str = "audit --randomness 00112233445566778899aabbccddeeff --tolerance 4";

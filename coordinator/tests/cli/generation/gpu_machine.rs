@@ -7,10 +7,10 @@ use super::{
 use crate::nodes::Running;
 use crate::stand_in::stand_in;
 use crate::toy::{TestHome, folder_contents};
-use obelysk_model::tiny::{self, Family, Options};
 use obelysk_node::resources::model_disk_bytes;
 use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_test_driver::{Counts, FAULT_PREFIX, Setting, StandIn, set_faults};
+use obelysk_test_models::tiny::{self, Family, Options};
 use serde_json::Value;
 use std::fs::File;
 use std::process::{Command, Stdio};

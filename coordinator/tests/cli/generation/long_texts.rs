@@ -6,7 +6,7 @@ use crate::receipts::with;
 use crate::structured::verify;
 use crate::toy::TestHome;
 use crate::upstream::fetch_proof;
-use obelysk_model::tiny::{self, Family, Options};
+use obelysk_test_models::tiny::{self, Family, Options};
 use serde_json::{Value, json};
 
 const CONTEXT: usize = 4300;

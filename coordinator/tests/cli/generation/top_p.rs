@@ -7,7 +7,7 @@ use crate::receipts::{assert_fails, with};
 use crate::served_chains::COMPLETIONS;
 use crate::structured::{fetch, verify};
 use crate::toy::TestHome;
-use obelysk_model::tiny::{self, Family, Options};
+use obelysk_test_models::tiny::{self, Family, Options};
 use serde_json::{Value, json};
 
 /// Returns a home whose model finds all of its 16,000 tokens about equally likely.

@@ -4,7 +4,7 @@ use super::{Cluster, SETTINGS, register_source_with};
 use crate::faults::wait_until;
 use crate::nodes::{Running, token};
 use crate::toy::TestHome;
-use obelysk_model::tiny::{self, Family, Options};
+use obelysk_test_models::tiny::{self, Family, Options};
 use obelysk_test_support::free_address;
 use std::fs::File;
 use std::process::Stdio;

@@ -1,8 +1,8 @@
 //! The steps of a journey.
 
-use obelysk_model::tiny::{self, Family, Options, Variant};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_sdk::Trees;
+use obelysk_test_models::tiny::{self, Family, Options, Variant};
 use obelysk_test_support::http::{MockServer, Response};
 use obelysk_test_support::quick_or_long;
 use serde_json::{Value, json};

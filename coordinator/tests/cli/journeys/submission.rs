@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use obelysk_model::tiny::{self, Family, Options};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_starknet::Felt;
 use obelysk_starknet::class::Artifact;
+use obelysk_test_models::tiny::{self, Family, Options};
 use obelysk_test_support::http::{MockServer, Response};
 use serde_json::{Value, json};
 

@@ -3,8 +3,8 @@
 use super::{NEW, OLD, recipe, released, run};
 use crate::registering::{model_id, write_checkpoint};
 use crate::toy::TestHome;
-use obelysk_model::tiny::{Family, Options};
 use obelysk_sdk::{RegisterOptions, Security};
+use obelysk_test_models::tiny::{Family, Options};
 
 const PROVE: &str = "prove --model m --ids 5,6 --max-tokens 1 --out p.obk";
 

@@ -11,8 +11,8 @@ mod submission;
 
 use crate::registering::{format_2, write_checkpoint};
 use crate::toy::{RunOutput, TestHome, with_trees};
-use obelysk_model::tiny::{Family, Options};
 use obelysk_sdk::{Basis, Precision, RegisterOptions, TestText, Trees, Weights};
+use obelysk_test_models::tiny::{Family, Options};
 use serde_json::Value;
 use std::process::Command;
 

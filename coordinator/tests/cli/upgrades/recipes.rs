@@ -5,9 +5,9 @@ use crate::registering::{
     break_quantisation_of_layer_1, model_id, register_with_recipe, write_checkpoint,
 };
 use crate::toy::{RunOutput, TestHome, with_trees};
-use obelysk_model::tiny::{Family, Options, WeightFormat};
 use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_sdk::{Trees, Weights};
+use obelysk_test_models::tiny::{Family, Options, WeightFormat};
 use obelysk_test_support::http::{MockServer, Response};
 use serde_json::Value;
 

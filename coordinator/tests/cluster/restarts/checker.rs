@@ -55,7 +55,7 @@ impl Simulation {
                 ..
             } => {
                 // `needs.against` is the blob that the result is compared with, such as the
-                // segment's output hidden state.
+                // group's output hidden state.
                 let input_blobs: Vec<BlobRef> =
                     needs.inputs.iter().chain(&needs.against).copied().collect();
                 let leader = &self.leaders[&term];
@@ -80,7 +80,7 @@ impl Simulation {
                 let verdict = TOY.check(
                     &spec_extra_output[0],
                     work.kind,
-                    work.segment,
+                    work.group,
                     &inputs,
                     &spec_extra_output[1],
                     &spec_extra_output[2],

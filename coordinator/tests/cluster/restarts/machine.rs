@@ -217,7 +217,7 @@ impl Simulation {
         let cheat = self.machine(machine_id).cheat_in(assignment.work);
         let honest_result = TOY.group_job(spec).compute(
             assignment.work.kind,
-            assignment.work.segment,
+            assignment.work.group,
             &inputs,
             extra,
             cheat,

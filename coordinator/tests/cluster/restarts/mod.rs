@@ -121,7 +121,7 @@ struct Simulation {
     /// Whether leaders have a referee, their own prover for settling disputes.
     has_referee: bool,
     spec: BlobRef,
-    segments: u32,
+    groups: u32,
     /// Whether the machines generated the job's text, and keep its hidden states.
     has_stages: bool,
     coverage: Coverage,
@@ -135,7 +135,7 @@ struct Simulation {
 }
 
 impl Simulation {
-    fn new(seed: u64, spec: &[u8], segments: u32, bug: Bug, traced: bool) -> Self {
+    fn new(seed: u64, spec: &[u8], groups: u32, bug: Bug, traced: bool) -> Self {
         let mut random = SplitMix64::new(seed);
         // Every fourth cluster is large and its machines stall often, so that stragglers get second
         // leases.
@@ -171,7 +171,7 @@ impl Simulation {
             machines,
             has_referee: random.percent(30),
             spec: blob,
-            segments,
+            groups,
             has_stages: random.percent(50),
             coverage: Coverage::default(),
             faults_left: if is_large {
@@ -417,7 +417,7 @@ impl Simulation {
         let job = JOB;
         let model = MODEL;
         let spec = self.spec;
-        let segments = self.segments;
+        let groups = self.groups;
         self.schedule(
             delay,
             Event::Local(
@@ -426,7 +426,7 @@ impl Simulation {
                     job,
                     model,
                     spec,
-                    segments,
+                    groups,
                 },
             ),
         );

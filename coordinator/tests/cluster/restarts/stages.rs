@@ -24,8 +24,8 @@ impl Simulation {
         let job = TOY.group_job(&self.blobs[&self.spec]);
         let mut state = Vec::new();
         let mut offered = Vec::new();
-        for group in 0..self.segments {
-            let (id, node) = stages[group as usize * stages.len() / self.segments as usize];
+        for group in 0..self.groups {
+            let (id, node) = stages[group as usize * stages.len() / self.groups as usize];
             let machine = self.machines.get_mut(&id).expect("a known machine");
             let cheat = machine.cheat_in(Work::new(WorkKind::Forward, group));
             state = job

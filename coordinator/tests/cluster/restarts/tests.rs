@@ -25,13 +25,13 @@ struct Run {
 }
 
 fn simulate(seed: u64, bug: Bug, traced: bool) -> Result<Run, String> {
-    let segments = if is_large_cluster(seed) {
+    let groups = if is_large_cluster(seed) {
         8 + SplitMix64::new(!seed).below(6) as u32
     } else {
         1 + SplitMix64::new(!seed).below(5) as u32
     };
-    let spec = spec(segments, seed);
-    let mut simulation = Simulation::new(seed, &spec, segments, bug, traced);
+    let spec = spec(groups, seed);
+    let mut simulation = Simulation::new(seed, &spec, groups, bug, traced);
     let liars: Vec<u8> = simulation
         .machines
         .iter()

@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use obelysk_net::engine::Engine;
+use obelysk_net::identity::Id;
 use obelysk_net::service::supply::{self, NodeReport, Obstacle, Request};
 use quinn::Connection;
 use tokio::sync::Notify;
@@ -20,6 +22,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// has downloaded it.
 pub(super) fn report_obstacles(
     config: &NodeSettings,
+    engine: Arc<dyn Engine>,
     model_cache: Option<Arc<ModelCache>>,
     stages: Option<StageNode>,
     connection: Connection,
@@ -40,6 +43,9 @@ pub(super) fn report_obstacles(
                     models_changed.notify_one();
                 }
                 report.obstacles = model_cache.obstacles();
+            }
+            for model in engine.refused_models() {
+                report.obstacles.insert(Id(model), Obstacle::NeedsCpu);
             }
             if let Some(stages) = stages.clone() {
                 let devices = tokio::task::spawn_blocking(move || stages.device_report());

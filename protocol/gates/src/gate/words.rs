@@ -38,7 +38,7 @@ pub(super) struct Pieces(Vec<(u32, Expr)>);
 
 impl Pieces {
     /// Adds the cells of a register, which is cut every `bits` bits.
-    pub fn new(row: &mut Row, register: usize, bits: u32) -> Self {
+    pub(crate) fn new(row: &mut Row, register: usize, bits: u32) -> Self {
         let starts = (0..32).step_by(bits as usize);
         Self(
             starts
@@ -48,7 +48,7 @@ impl Pieces {
     }
 
     /// Returns a word without cells.
-    pub fn constant(word: u32) -> Self {
+    pub(crate) fn constant(word: u32) -> Self {
         let limb = |bit: u32| (bit, Expr::constant((word >> bit & 0xffff).into()));
         Self(vec![limb(0), limb(16)])
     }
@@ -71,16 +71,16 @@ impl Pieces {
         })
     }
 
-    pub fn limbs(&self) -> [Expr; 2] {
+    pub(crate) fn limbs(&self) -> [Expr; 2] {
         self.digits()
     }
 
-    pub fn bytes(&self) -> [Expr; 4] {
+    pub(crate) fn bytes(&self) -> [Expr; 4] {
         self.digits()
     }
 
     /// Adds the cells of `self ^ other`, which is in `register`, and returns it rotated to the right.
-    pub fn xor(&self, row: &mut Row, other: &Self, register: usize, rotation: u32) -> Self {
+    pub(crate) fn xor(&self, row: &mut Row, other: &Self, register: usize, rotation: u32) -> Self {
         let mut pieces = Vec::new();
         for ((byte, a), b) in (0..).zip(self.bytes()).zip(other.bytes()) {
             // A byte is cut where the rotation brings it to a boundary. After 7 bits G ends, so only
@@ -107,7 +107,7 @@ impl Pieces {
     ///
     /// `terms + carry in = limb + 2^16 carry` defines a carry in the field. If it is below 16, both
     /// sides are far below p, so the equation holds for integers and the limb is right.
-    pub fn carries(&self, terms: &[&Self]) -> [Expr; 2] {
+    pub(crate) fn carries(&self, terms: &[&Self]) -> [Expr; 2] {
         let mut carry = Expr::default();
         from_fn(|limb| {
             let total: Expr = terms.iter().map(|term| term.limbs()[limb].clone()).sum();

@@ -16,28 +16,28 @@ enum Byte {
 pub(super) struct Message(Vec<Byte>);
 
 impl Message {
-    pub fn bytes(mut self, bytes: &[u8]) -> Self {
+    pub(crate) fn bytes(mut self, bytes: &[u8]) -> Self {
         self.0.extend(bytes.iter().copied().map(Byte::Constant));
         self
     }
 
-    pub fn words(mut self, words: &[Word]) -> Self {
+    pub(crate) fn words(mut self, words: &[Word]) -> Self {
         let bytes = |&word: &Word| (0..4).map(move |index| Byte::Of(word, index));
         self.0.extend(words.iter().flat_map(bytes));
         self
     }
 
-    pub const fn len(&self) -> usize {
+    pub(crate) const fn len(&self) -> usize {
         self.0.len()
     }
 
-    pub fn followed_by(mut self, other: &Self) -> Self {
+    pub(crate) fn followed_by(mut self, other: &Self) -> Self {
         self.0.extend(&other.0);
         self
     }
 
     /// Returns the hash under a personalisation.
-    pub fn hash(mut self, tape: &mut Tape, personal: [u8; 8]) -> [Word; 8] {
+    pub(crate) fn hash(mut self, tape: &mut Tape, personal: [u8; 8]) -> [Word; 8] {
         let length = self.0.len();
         self.0.resize(length.next_multiple_of(4), Byte::Constant(0));
         let mut last_split = None;

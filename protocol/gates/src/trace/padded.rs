@@ -58,7 +58,7 @@ pub(super) struct PaddedWires<'t> {
 
 impl<'t> PaddedWires<'t> {
     /// Makes hints of a padded statement's output. `ids` must be known to be in the vocabulary.
-    pub fn new(
+    pub(crate) fn new(
         tracer: Tracer<'t>,
         model: &Int16Model,
         class: Class,
@@ -79,7 +79,7 @@ impl<'t> PaddedWires<'t> {
         }
     }
 
-    pub fn prompt(&self) -> Traced<'t> {
+    pub(crate) fn prompt(&self) -> Traced<'t> {
         self.values[0]
     }
 
@@ -93,13 +93,13 @@ impl<'t> PaddedWires<'t> {
     }
 
     /// Returns all words of the output, as the seed absorbs them.
-    pub fn output_words(&self) -> Vec<Word> {
+    pub(crate) fn output_words(&self) -> Vec<Word> {
         let first = [PADDED_FORMAT, self.class.checked];
         let first = first.map(|word| self.tracer.tape().constant_word(word));
         [&first[..], &self.words].concat()
     }
 
-    pub fn answer(&self) -> &Answer<'t> {
+    pub(crate) fn answer(&self) -> &Answer<'t> {
         self.answer.get_or_init(|| self.record_answer())
     }
 
@@ -185,7 +185,7 @@ impl<'t> PaddedWires<'t> {
     }
 
     /// Records the claim of the statement without its filler. `context` is that of a key list.
-    pub fn claim(&self, context: &[u32; 12]) -> TracedDigest<'t> {
+    pub(crate) fn claim(&self, context: &[u32; 12]) -> TracedDigest<'t> {
         let tracer = self.tracer;
         let has_choices = self.answer().choices[0].is_used;
         let id_count = self.prompt() + self.completion();

@@ -87,7 +87,7 @@ fn resized<'t>(bits: &[Traced<'t>], count: usize) -> Vec<Traced<'t>> {
 }
 
 impl<'a, 't> PaddedHead<'a, 't> {
-    pub fn new(wires: &'a PaddedWires<'t>) -> Self {
+    pub(crate) fn new(wires: &'a PaddedWires<'t>) -> Self {
         Self {
             wires,
             selections: AtPoint::default(),
@@ -96,7 +96,7 @@ impl<'a, 't> PaddedHead<'a, 't> {
     }
 
     /// Evaluates a selection of checked rows. Returns `None` for one of targets, whose entries are evaluated one by one.
-    pub fn selection(
+    pub(crate) fn selection(
         &self,
         index: usize,
         rho_t: &[Traced<'t>],
@@ -130,7 +130,7 @@ impl<'a, 't> PaddedHead<'a, 't> {
     }
 
     /// Evaluates a column of allowed tokens at `z`. Returns `None` for any other source.
-    pub fn mask(
+    pub(crate) fn mask(
         &self,
         circuit: &Circuit,
         z: &[Traced<'t>],
@@ -227,7 +227,7 @@ impl LengthProber<'_> {
     }
 
     /// Requires that the head of each sample is the blank one with only the changes that the gates make.
-    pub fn check_head(&self, token_use: &TokenUse) -> Result<(), GateError> {
+    pub(crate) fn check_head(&self, token_use: &TokenUse) -> Result<(), GateError> {
         let blank = without_masks((self.build)(self.class.blank().input())?);
         for sample in samples(self.class, self.model)? {
             let built = without_masks((self.build)(sample.input())?);

@@ -80,7 +80,7 @@ pub(super) struct StatementWires<'t> {
 
 impl<'t> StatementWires<'t> {
     /// Makes hints of the ids and the output, and requires that the model accepts the ids.
-    pub fn new(tracer: Tracer<'t>, descriptor: &Descriptor, input: &PublicInput) -> Self {
+    pub(crate) fn new(tracer: Tracer<'t>, descriptor: &Descriptor, input: &PublicInput) -> Self {
         let vocab = descriptor.vocab() as usize;
         let prompts = sampled_prompts(input).into_iter();
         let mut wires = Self {
@@ -133,7 +133,7 @@ impl<'t> StatementWires<'t> {
 
     /// Records the digest by which steps name a statement with these ids and this output. That is its
     /// [claim](Statement::claim), unless it is padded: steps must also agree on the filler.
-    pub fn digest(&self, tracer: Tracer<'t>, statement: &Statement) -> TracedDigest<'t> {
+    pub(crate) fn digest(&self, tracer: Tracer<'t>, statement: &Statement) -> TracedDigest<'t> {
         if let Some(padded) = &self.padded {
             let words = [&self.id_words[..], &padded.words].concat();
             return tracer.hash(Blake2s::personal(domain::PADDED), &words);

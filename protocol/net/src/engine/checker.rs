@@ -18,7 +18,7 @@ pub struct Trial {
     /// The job's specification.
     pub spec: Vec<u8>,
     /// Number of layer groups, at least 1.
-    pub segments: u32,
+    pub groups: u32,
 }
 
 /// Knows the models whose jobs a coordinator can verify. Its methods are synchronous and pure, and

@@ -49,39 +49,6 @@ pub async fn enrol(
     )?)
 }
 
-/// Checks that a token would admit this machine, without using up the token or changing any state.
-///
-/// # Errors
-/// As [`enrol`].
-pub async fn check_token(
-    address: &CoordinatorAddress,
-    token: &Token,
-    name: &str,
-) -> Result<(), NodeError> {
-    PassedCheck::of_token(address, token, name)
-        .await?
-        .close()
-        .await;
-    Ok(())
-}
-
-/// Checks that a certificate still belongs to a member of the cluster. A node that is running with
-/// this certificate is not disturbed.
-///
-/// # Errors
-/// [`TransportError`] as for any connection, with [`TransportError::Refused`] for a node that was
-/// evicted.
-pub async fn confirm(
-    address: &CoordinatorAddress,
-    credential: &Credential,
-) -> Result<(), TransportError> {
-    PassedCheck::of_member(address, credential)
-        .await?
-        .close()
-        .await;
-    Ok(())
-}
-
 /// A connection on which a token or a membership has been checked, and which may be used to measure
 /// the link.
 #[derive(Debug)]
@@ -94,7 +61,8 @@ pub struct PassedCheck {
 }
 
 impl PassedCheck {
-    /// Like [`check_token`], but leaves the connection open.
+    /// Checks that a token would admit this machine, without using up the token or changing any state.
+    /// The connection stays open.
     ///
     /// # Errors
     /// As [`enrol`].
@@ -108,10 +76,12 @@ impl PassedCheck {
         Ok(Self::request(endpoint, connection, &message).await?)
     }
 
-    /// Like [`confirm`], but leaves the connection open.
+    /// Checks that a certificate still belongs to a member of the cluster. A node that is running with
+    /// this certificate is not disturbed. The connection stays open.
     ///
     /// # Errors
-    /// As [`confirm`].
+    /// [`TransportError`] as for any connection, with [`TransportError::Refused`] for a node that was
+    /// evicted.
     pub async fn of_member(
         address: &CoordinatorAddress,
         credential: &Credential,

@@ -25,8 +25,8 @@ pub use files::{
 pub use id::{ClusterId, Id, NodeKeyId, TokenId};
 pub use join::PassedCheck;
 pub use join::{
-    check_token, confirm, coordinators, enrol, merge_addresses, new_admin, new_client, probe,
-    renew, send_request, send_request_within,
+    coordinators, enrol, merge_addresses, new_admin, new_client, probe, renew, send_request,
+    send_request_within,
 };
 pub use key::NodeKey;
 pub use machine::MachineSecret;

@@ -14,7 +14,7 @@ use obelysk_protocol::circuit::{Sampling, Sequence};
 use serde::{Deserialize, Serialize};
 
 use super::masks::{MASKS_AHEAD, MaskSource, send_mask};
-use super::score::{MAX_LISTS_BYTES, ScoredTokens, Scoring, is_zero};
+use super::score::{MAX_LISTS_BYTES, ScoredTokens, Scoring};
 use super::stages::SamplingParams;
 use super::{Dialer, LeaderStream, ServiceError, receive, send};
 use crate::error::TransportError;
@@ -44,10 +44,10 @@ pub struct Prompt {
     pub sampling: Option<SamplingParams>,
     /// Whether the completion has ended.
     pub finished: bool,
-    /// Whether a token so far was [out of range](Update::Token::out_of_range). Only the client keeps it.
+    /// Whether a token so far was [out of range](TokenNotes::out_of_range). Only the client keeps it.
     #[serde(skip)]
     pub is_out_of_range: bool,
-    /// Whether a token so far followed a [wraparound](Update::Token::wrapped). Only the client keeps it.
+    /// Whether a token so far followed a [wraparound](TokenNotes::wrapped). Only the client keeps it.
     #[serde(skip)]
     pub has_wrapped: bool,
     /// What to measure, if the completion is given instead of generated.
@@ -239,6 +239,24 @@ impl Request {
     }
 }
 
+/// The facts that travel with a generated token.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TokenNotes {
+    /// Whether a value left the model's calibrated range in the text before this token.
+    pub out_of_range: bool,
+    /// Whether such a value wrapped around, so that the token says nothing about the float model's.
+    pub wrapped: bool,
+    /// Number of candidates that a proof lists for the token, if its lists grow.
+    pub listed: u32,
+}
+
+impl TokenNotes {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// A frame of the response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -255,15 +273,9 @@ pub enum Update {
         /// Whether an accepted draft saved this token's round trip through the stages.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         speculated: bool,
-        /// Whether a value left the model's calibrated range in the text before this token.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        out_of_range: bool,
-        /// Whether such a value wrapped around, so that the token says nothing about the float model's.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        wrapped: bool,
-        /// Number of candidates that a proof lists for the token, if its lists grow.
-        #[serde(default, skip_serializing_if = "is_zero")]
-        listed: u32,
+        /// The stages' notes on the token.
+        #[serde(default, skip_serializing_if = "TokenNotes::is_empty")]
+        notes: TokenNotes,
     },
     /// A prompt starts from rows that the nodes already have. Only a prompt with a
     /// [scope](Prompt::cache_scope) gets this.
@@ -412,8 +424,7 @@ async fn stream_completions(
                 prompt,
                 id,
                 last,
-                out_of_range,
-                wrapped,
+                notes,
                 ..
             } => {
                 let is_allowed = sent_mask.take().is_none_or(|mask| mask.allows(*id));
@@ -429,8 +440,8 @@ async fn stream_completions(
                 })?;
                 prompt.completion.push(*id);
                 prompt.finished = *last;
-                prompt.is_out_of_range |= *out_of_range;
-                prompt.has_wrapped |= *wrapped;
+                prompt.is_out_of_range |= notes.out_of_range;
+                prompt.has_wrapped |= notes.wrapped;
             }
             Update::Scored { prompt, part } => {
                 let text = request.prompts.get_mut(*prompt).ok_or_else(|| {

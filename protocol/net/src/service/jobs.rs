@@ -145,7 +145,7 @@ impl JobStatus {
         wire::JobEntry {
             job: self.id.0,
             model: self.model.0,
-            segments: self.groups,
+            groups: self.groups,
             state: state as u8,
             submitted_unix_s: self.submitted_unix_s,
             ended_unix_s: self.ended_unix_s.unwrap_or(0),

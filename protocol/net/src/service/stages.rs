@@ -175,6 +175,18 @@ impl Chunk {
     }
 }
 
+/// The facts that a stage reports about one sequence, beside the result of a pass.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SequenceNotes {
+    /// The first row in which the stage has wrapped or clipped a value.
+    pub first_out_of_range: Option<usize>,
+    /// The first row in which it has wrapped one.
+    pub first_wrapped: Option<usize>,
+    /// If the sequence's lists grow, the size of the list of each token in the payload.
+    pub list_sizes: Vec<u32>,
+}
+
 /// The CPU and GPU time that a node spent on a pass.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -430,16 +442,9 @@ pub enum FromNode {
         /// The CPU and GPU time of the pass.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         time: Option<PassTime>,
-        /// For each sequence of the pass in which the stage has wrapped or clipped a value, the first
-        /// such row.
+        /// The stage's notes on each sequence of the pass that has any.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-        out_of_range: BTreeMap<u64, usize>,
-        /// The same for wrapped values alone.
-        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-        wrapped: BTreeMap<u64, usize>,
-        /// For each sequence whose lists grow, the size of the list of each token in the payload.
-        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-        listed: BTreeMap<u64, Vec<u32>>,
+        notes: BTreeMap<u64, SequenceNotes>,
     },
     /// A [`ToNode::Rerun`] has ended. The payload is its result.
     Rerun {

@@ -61,6 +61,8 @@ pub enum Obstacle {
         /// The memory of the node's GPUs.
         memory_bytes: u64,
     },
+    /// The model is an int8 decoder, which GPUs cannot prove, and the node may not use its CPU.
+    NeedsCpu,
     /// The node ran out of main or GPU memory while it proved.
     OutOfMemory,
     /// The node failed while it loaded or generated, and is left out for a while.
@@ -85,6 +87,7 @@ impl Obstacle {
             Self::DownloadFailed { .. } => "download_failed",
             Self::TooLittleMemory { .. } => "too_little_memory",
             Self::TooLittleGpuMemory { .. } => "too_little_gpu_memory",
+            Self::NeedsCpu => "needs_cpu",
             Self::OutOfMemory => "out_of_memory",
             Self::StageFailed { .. } => "stage_failed",
             Self::NoStages => "no_stages",
@@ -127,6 +130,9 @@ impl Obstacle {
                 Size(*memory_bytes),
                 Size(*needed_bytes)
             ),
+            Self::NeedsCpu => {
+                "it may not use its CPU, and GPUs cannot prove an int8 decoder".to_owned()
+            }
             Self::OutOfMemory => "it ran out of memory in a recent job".to_owned(),
             Self::StageFailed { error } => error.clone(),
             Self::NoStages => "it has not offered to generate".to_owned(),
@@ -154,6 +160,9 @@ impl Obstacle {
             }
             Self::TooLittleGpuMemory { .. } => {
                 "join several GPUs with `--split`, remove `--gpu-only`, or use fewer tokens at once"
+            }
+            Self::NeedsCpu => {
+                "remove `--gpu-only`, or register the model's source with `--weights int16`"
             }
             Self::NoStages => "see its log",
         }

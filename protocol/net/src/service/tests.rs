@@ -51,9 +51,7 @@ fn headers_match_golden_bytes() {
             id: 1,
             last: true,
             speculated: false,
-            out_of_range: false,
-            listed: Default::default(),
-            wrapped: false,
+            notes: Default::default(),
         },
     );
     assert_matches_next_line(
@@ -195,9 +193,7 @@ fn headers_match_golden_bytes() {
                 cpu_us: 2,
                 gpu_us: 3,
             }),
-            out_of_range: std::collections::BTreeMap::new(),
-            listed: Default::default(),
-            wrapped: std::collections::BTreeMap::new(),
+            notes: Default::default(),
         },
     ] {
         assert_matches_next_line(lines, &frame);

@@ -52,7 +52,7 @@ use quinn::{ConnectionError, Endpoint, IdleTimeout, TransportConfig, VarInt};
 use tokio::task::JoinSet;
 
 /// Keep-alive interval, well below the 30 s after which common NATs drop a UDP flow.
-pub const KEEP_ALIVE: Duration = Duration::from_secs(5);
+pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// Keep-alive interval of nodes and clients. The acknowledgements show them within seconds that a
 /// leader has fallen silent.
 pub(crate) const CLIENT_KEEP_ALIVE: Duration = Duration::from_secs(1);

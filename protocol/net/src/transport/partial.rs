@@ -234,7 +234,7 @@ impl PartialBlobs {
 
     /// Stores a partial blob until its transfer resumes, evicting the oldest ones to stay within
     /// the limits.
-    pub fn park(&self, part: PartialBlob) {
+    pub(crate) fn park(&self, part: PartialBlob) {
         let mut dropped = Vec::new();
         let mut table = self.table();
         if part.is_resumable() {
@@ -418,7 +418,7 @@ impl PartialBlob {
     /// Returns the number of bytes received: a multiple of the chunk size, or the blob's full
     /// length.
     #[must_use]
-    pub const fn received_bytes(&self) -> u64 {
+    pub(crate) const fn received_bytes(&self) -> u64 {
         self.received_bytes
     }
 

@@ -56,7 +56,7 @@ impl Fingerprint {
 
     /// Parses 64 hexadecimal digits.
     #[must_use]
-    pub fn from_hex(text: &str) -> Option<Self> {
+    pub(crate) fn from_hex(text: &str) -> Option<Self> {
         hex::FromHex::from_hex(text).ok().map(Self)
     }
 }

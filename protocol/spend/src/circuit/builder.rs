@@ -25,12 +25,12 @@ pub(crate) const FIELD: Window = (0, P as i64 - 1);
 const _: () = assert!(COLUMNS <= GROUPS * ROWS);
 
 /// Returns an expression that reads a column.
-pub fn col(column: usize) -> Expr {
+pub(crate) fn col(column: usize) -> Expr {
     Expr::col(column as u32)
 }
 
 /// A chip under construction. The first error is recorded and returned by [`Self::finish`].
-pub struct ChipBuilder {
+pub(crate) struct ChipBuilder {
     builder: Builder,
     /// The selection (a public list of which step reads which) that implements each link, in the
     /// order of [`Link::ALL`].
@@ -43,7 +43,7 @@ pub struct ChipBuilder {
 
 impl ChipBuilder {
     /// Creates a builder with all columns and links, and no constraints.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let mut builder = Builder::new("spend", STEPS, STEP_LOG);
         for column in 0..COLUMNS {
             builder.column(&column.to_string(), STEP_LOG);
@@ -128,7 +128,7 @@ impl ChipBuilder {
     }
 
     /// Defines a column by the constraint `column = expr` mod p.
-    pub fn define(&mut self, column: usize, expr: Expr) {
+    pub(crate) fn define(&mut self, column: usize, expr: Expr) {
         let name = format!("column {column}");
         self.check_reads(&name, &expr);
         self.declare_given(column);
@@ -168,7 +168,7 @@ impl ChipBuilder {
     }
 
     /// Returns the chip, or the first error.
-    pub fn finish(mut self) -> Result<Chip, BuildError> {
+    pub(crate) fn finish(mut self) -> Result<Chip, BuildError> {
         if let Some(column) = self.is_declared.iter().position(|declared| !declared) {
             self.builder
                 .fail_shape(format!("column {column} is neither given nor defined"));

@@ -36,7 +36,7 @@ pub const LOW: usize = INDEX_PART + 1;
 /// For each limb, the high bit of that digit.
 pub const HIGH: usize = LOW + LIMBS;
 /// For each limb, that digit's contribution to the limb.
-pub const PART: usize = HIGH + LIMBS;
+pub(crate) const PART: usize = HIGH + LIMBS;
 /// The value of each limb, in the steps that need it.
 pub const VALUE: usize = PART + LIMBS;
 /// Each limb with a sign: positive for an input, negative for an output.

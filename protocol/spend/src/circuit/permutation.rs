@@ -66,7 +66,7 @@ impl SymbolicState {
 /// Declares the input state as prover-chosen, and defines all columns that P computes from it.
 /// `compressing` is 1 in steps that compute the compression function C, which adds the first half
 /// of the input to that of the output, and 0 elsewhere.
-pub fn add_constraints(builder: &mut ChipBuilder, compressing: &Expr) {
+pub(crate) fn add_constraints(builder: &mut ChipBuilder, compressing: &Expr) {
     let mut state = SymbolicState {
         terms: Vec::new(),
         next_column: SBOXES,

@@ -45,7 +45,11 @@ fn to_cell(element: M31) -> i32 {
 }
 
 /// Adds all constraints. `leaving` holds the limbs of the amount that leaves the pool.
-pub fn add_constraints(builder: &mut ChipBuilder, statement: &Statement, leaving: [M31; LIMBS]) {
+pub(crate) fn add_constraints(
+    builder: &mut ChipBuilder,
+    statement: &Statement,
+    leaving: [M31; LIMBS],
+) {
     let compressing = builder.add_public_column(ones(PATH.chain([INNER])).chain([(OWNER, 1)]));
     permutation::add_constraints(builder, &compressing);
     constrain_path_bits(builder);

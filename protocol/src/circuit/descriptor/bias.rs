@@ -65,7 +65,7 @@ impl Bias {
 impl Int16Model {
     /// Returns whether this projection's biases are stored among the hidden weights.
     #[must_use]
-    pub const fn hides(&self, bias: Bias) -> bool {
+    pub(crate) const fn hides(&self, bias: Bias) -> bool {
         self.hidden_biases & bias.bit() != 0
     }
 

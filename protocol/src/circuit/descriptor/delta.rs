@@ -75,13 +75,13 @@ impl DeltaHead {
 
 impl DeltaRule {
     /// log2 of the number of positions in a *chunk*, for which the state is computed once.
-    pub const CHUNK_LOG: usize = 6;
+    pub(crate) const CHUNK_LOG: usize = 6;
     /// Number of positions in a chunk.
     pub const CHUNK: usize = 1 << Self::CHUNK_LOG;
     /// Number of taps of the convolution.
     pub const TAPS: usize = 4;
     /// Most sequences in one proof. Each fills at least a chunk, so this bounds the circuit.
-    pub const MAX_SEQUENCES: usize = 64;
+    pub(crate) const MAX_SEQUENCES: usize = 64;
 
     /// Creates the rule.
     #[must_use]

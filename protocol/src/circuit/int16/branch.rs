@@ -23,7 +23,7 @@ pub(super) struct BranchNorm {
 
 impl BranchNorm {
     /// Adds the gains.
-    pub fn new(
+    pub(crate) fn new(
         builder: &mut Builder,
         context: &Context<'_>,
         spec: PostNorm,
@@ -39,7 +39,7 @@ impl BranchNorm {
 
     /// Normalises one token block of a branch's output. Returns its products with the two limbs of
     /// the gains, for each block of channels. Each is at most 2^28.
-    pub fn products(
+    pub(crate) fn products(
         &self,
         builder: &mut Builder,
         context: &Context<'_>,
@@ -76,7 +76,7 @@ impl BranchNorm {
     }
 
     /// Adds the norm of a branch's output to one token block of the stream `x`.
-    pub fn add(
+    pub(crate) fn add(
         &self,
         builder: &mut Builder,
         context: &Context<'_>,
@@ -106,7 +106,7 @@ pub(super) struct BranchOutput<'a> {
 
 impl<'a> BranchOutput<'a> {
     /// Adds the gains of the post-norm, if there is one.
-    pub fn new(
+    pub(crate) fn new(
         builder: &mut Builder,
         context: &Context<'_>,
         spec: &'a ResidualProjection,
@@ -123,7 +123,7 @@ impl<'a> BranchOutput<'a> {
     }
 
     /// Adds the branch to one token block of the stream `x`, and returns the new stream.
-    pub fn add(
+    pub(crate) fn add(
         &self,
         builder: &mut Builder,
         context: &Context<'_>,

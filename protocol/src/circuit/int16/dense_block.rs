@@ -47,7 +47,7 @@ pub(super) struct DenseBranch<'a> {
 impl<'a> DenseBranch<'a> {
     /// Adds the block and the gains of both norms. `u` holds the claim on the normalised stream of
     /// each token block. Returns `None` for a layer without such a block.
-    pub fn new(
+    pub(crate) fn new(
         builder: &mut Builder,
         context: &Context<'_>,
         layer: &DeclaredLayer<'a>,
@@ -79,7 +79,7 @@ impl<'a> DenseBranch<'a> {
 
     /// Returns the sum of both normalised outputs for one token block. `experts` has the experts'
     /// down projection, and `routed` its inputs.
-    pub fn sum_with_experts(
+    pub(crate) fn sum_with_experts(
         &self,
         builder: &mut Builder,
         context: &Context<'_>,

@@ -253,7 +253,7 @@ pub(super) struct DeclaredLayer<'a> {
 impl<'a> DeclaredLayer<'a> {
     /// Declares the matrices. Call it before any projection is declared, so that they precede the
     /// matrices of hidden biases.
-    pub fn new(builder: &mut Builder, model: &Int16Model, spec: &'a Int16Layer) -> Self {
+    pub(crate) fn new(builder: &mut Builder, model: &Int16Model, spec: &'a Int16Layer) -> Self {
         let mut matrices = Vec::new();
         for (kind, shape) in spec.feature_matrices(model) {
             let blocks = spec.feature_blocks(model, kind, shape.outputs);
@@ -270,7 +270,7 @@ impl<'a> DeclaredLayer<'a> {
     }
 
     /// Returns the blocks of a matrix, or none if the layer lacks its feature.
-    pub fn blocks(&self, kind: FeatureMatrix) -> impl Iterator<Item = DeclaredMatrix> {
+    pub(crate) fn blocks(&self, kind: FeatureMatrix) -> impl Iterator<Item = DeclaredMatrix> {
         self.matrices
             .iter()
             .copied()
@@ -278,7 +278,7 @@ impl<'a> DeclaredLayer<'a> {
     }
 
     /// Returns a matrix as a projection without biases. The layer must have its feature.
-    pub fn projection(&self, kind: FeatureMatrix) -> Projection {
+    pub(crate) fn projection(&self, kind: FeatureMatrix) -> Projection {
         let matrices: Vec<usize> = self.blocks(kind).map(|block| block.index).collect();
         let shape = self.matrix(kind).map(|block| block.shape);
         let blocks = Blocks {
@@ -289,7 +289,7 @@ impl<'a> DeclaredLayer<'a> {
     }
 
     /// Returns a matrix of one block, which exists exactly if the layer has its feature.
-    pub fn matrix(&self, kind: FeatureMatrix) -> Option<DeclaredMatrix> {
+    pub(crate) fn matrix(&self, kind: FeatureMatrix) -> Option<DeclaredMatrix> {
         self.blocks(kind).next()
     }
 }
@@ -301,19 +301,31 @@ impl DeclaredMatrix {
     }
 
     /// Returns log2 of the number of rows (token, output) of a product with this matrix.
-    pub fn log_size(&self, builder: &mut Builder) -> usize {
+    pub(crate) fn log_size(&self, builder: &mut Builder) -> usize {
         builder.circuit().token_log + log2_ceil(self.shape.outputs)
     }
 
     /// Adds the product of `input` with this matrix, as a sum that lies in `window`.
-    pub fn sum(&self, builder: &mut Builder, name: &str, input: Factor, window: Window) -> Expr {
+    pub(crate) fn sum(
+        &self,
+        builder: &mut Builder,
+        name: &str,
+        input: Factor,
+        window: Window,
+    ) -> Expr {
         let factors = vec![input, Factor::Weight(self.index)];
         let log_size = self.log_size(builder);
         builder.sum(name, vec![(self.input_vars(), factors)], log_size, window)
     }
 
     /// Adds the sum `{name}.sum`, which has the weights of one input in every row.
-    pub fn input(&self, builder: &mut Builder, name: &str, input: usize, window: Window) -> Expr {
+    pub(crate) fn input(
+        &self,
+        builder: &mut Builder,
+        name: &str,
+        input: usize,
+        window: Window,
+    ) -> Expr {
         let rows = 0..1u32 << builder.circuit().token_log;
         let entries = rows.map(|row| (row, input as u32)).collect();
         let selection = builder.selection(self.input_vars(), entries);
@@ -322,7 +334,13 @@ impl DeclaredMatrix {
 
     /// Copies one limb of the gains of a block of channels into a column, which all token blocks
     /// share. Unlike a weight, the column is range-checked and can be multiplied.
-    pub fn gains(&self, builder: &mut Builder, block: usize, limb: usize, window: Window) -> Expr {
+    pub(crate) fn gains(
+        &self,
+        builder: &mut Builder,
+        block: usize,
+        limb: usize,
+        window: Window,
+    ) -> Expr {
         let name = format!("{}.{block}.{limb}", self.kind.name());
         let weights = self.input(builder, &name, 2 * block + limb, window);
         let log_size = self.log_size(builder);

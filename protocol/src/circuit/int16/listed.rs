@@ -40,7 +40,7 @@ fn offset_tokens(row: &HeadRow) -> &[ListedToken] {
 }
 
 impl ListOffsets {
-    pub fn new(rows: &[HeadRow], row_log: usize, logits: Blocks) -> Self {
+    pub(crate) fn new(rows: &[HeadRow], row_log: usize, logits: Blocks) -> Self {
         let layer = |k: usize| {
             let mut offsets = vec![None; 1 << row_log];
             let mut has_token = vec![false; logits.count];
@@ -67,12 +67,12 @@ impl ListOffsets {
     }
 
     /// Returns whether no row lists more than its anchor.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.layers.is_empty()
     }
 
     /// Adds the offsets of a block of logits to `gaps`.
-    pub fn add_to(&self, builder: &mut Builder, block: usize, gaps: Expr) -> Expr {
+    pub(crate) fn add_to(&self, builder: &mut Builder, block: usize, gaps: Expr) -> Expr {
         let layers = self.layers.iter().filter(|layer| layer.has_token[block]);
         layers.fold(gaps, |sum, layer| {
             sum + Expr::public(builder.public(PublicColumn::Noise(LogitNoise {
@@ -123,7 +123,7 @@ pub(super) struct BlockBounds<'a> {
 
 impl<'a> BlockBounds<'a> {
     /// Returns the bounds of the block of rows with this index, if it has any.
-    pub fn new(
+    pub(crate) fn new(
         rows: &'a [HeadRow],
         index: usize,
         row_log: usize,
@@ -146,7 +146,7 @@ impl<'a> BlockBounds<'a> {
     }
 
     /// Returns the column of the bounds on a block of logits, which is 0 in other rows.
-    pub fn column(&self, builder: &mut Builder, block: usize, logits: Blocks) -> Expr {
+    pub(crate) fn column(&self, builder: &mut Builder, block: usize, logits: Blocks) -> Expr {
         if let Some(rows) = self.references.clone() {
             return Expr::public(builder.public(reference_column(rows, block, logits)));
         }
@@ -192,7 +192,7 @@ pub(super) struct BlockMasks<'a> {
 
 impl<'a> BlockMasks<'a> {
     /// Returns the masks of the block of rows with this index, if it has any.
-    pub fn new(
+    pub(crate) fn new(
         rows: &'a [HeadRow],
         index: usize,
         row_log: usize,
@@ -271,7 +271,7 @@ pub(super) struct MassColumns {
 impl MassColumns {
     /// Adds the columns. Where `allowed` is 0 they are free. A scored row has no such cell, and the
     /// sums of other rows are compared with nothing.
-    pub fn new(
+    pub(crate) fn new(
         builder: &mut Builder,
         table: usize,
         name: &str,

@@ -26,7 +26,7 @@ pub(super) struct MixFormat {
 }
 
 impl MixFormat {
-    pub fn new(layer: &Int16Layer) -> Self {
+    pub(crate) fn new(layer: &Int16Layer) -> Self {
         Self {
             shift: layer.features.mix_shift().into(),
             // Behind an output gate, `o` reads other limbs.
@@ -39,12 +39,18 @@ impl MixFormat {
     }
 
     /// Returns the mix that two limbs stand for.
-    pub fn value(self, low: u32, high: u32) -> Expr {
+    pub(crate) fn value(self, low: u32, high: u32) -> Expr {
         Expr::weighted([(low, 1), (high, 1 << self.low_bits)])
     }
 
     /// Rounds `sum`, which lies in [`SUM_WINDOW`], and returns the columns of the two limbs.
-    pub fn round(self, builder: &mut Builder, name: &str, sum: Expr, log_size: usize) -> [u32; 2] {
+    pub(crate) fn round(
+        self,
+        builder: &mut Builder,
+        name: &str,
+        sum: Expr,
+        log_size: usize,
+    ) -> [u32; 2] {
         let [low, high] = self.add_limbs(builder, name, log_size);
         let unit = 1i64 << self.shift;
         let remainder = sum + Expr::constant(unit / 2)

@@ -38,7 +38,11 @@ pub(super) struct OutputGate {
 
 impl OutputGate {
     /// Returns the layer's gate, if it has one.
-    pub fn of(builder: &Builder, model: &Int16Model, declared: &DeclaredLayer<'_>) -> Option<Self> {
+    pub(crate) fn of(
+        builder: &Builder,
+        model: &Int16Model,
+        declared: &DeclaredLayer<'_>,
+    ) -> Option<Self> {
         let layer = declared.spec;
         let shift = layer.gated.filter(|_| layer.has_output_gate())?;
         let mut projection = declared.projection(FeatureMatrix::OutputGate);
@@ -54,7 +58,7 @@ impl OutputGate {
     }
 
     /// Gates the `values` of one token block, on whose norm `u` is the claim.
-    pub fn apply(
+    pub(crate) fn apply(
         &self,
         builder: &mut Builder,
         token_block: usize,

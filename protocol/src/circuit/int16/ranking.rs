@@ -46,7 +46,7 @@ pub(super) struct Choice {
 
 impl Ranking {
     /// Prepares to choose `slots` of 2 to 256 candidates for each token.
-    pub fn new(builder: &mut Builder, candidates: u32, slots: u32) -> Self {
+    pub(crate) fn new(builder: &mut Builder, candidates: u32, slots: u32) -> Self {
         let row_log = builder.circuit().token_log;
         let candidate_log = log2_ceil(candidates as usize);
         let mut per_candidate = |value: &dyn Fn(usize) -> i32| {
@@ -73,7 +73,7 @@ impl Ranking {
     }
 
     /// Chooses the candidates with the largest `value`, which must lie in `[-2^20, 2^20)`.
-    pub fn choose(&self, builder: &mut Builder, name: &str, value: &Expr) -> Choice {
+    pub(crate) fn choose(&self, builder: &mut Builder, name: &str, value: &Expr) -> Choice {
         let selected: Vec<u32> = (0..self.slots)
             .map(|slot| self.add_one_hot(builder, &format!("{name}.selected{slot}")))
             .collect();
@@ -150,7 +150,7 @@ impl Ranking {
     }
 
     /// Adds a column that holds, for each row, the selected candidate's entry of `values`.
-    pub fn pick(
+    pub(crate) fn pick(
         &self,
         builder: &mut Builder,
         name: &str,

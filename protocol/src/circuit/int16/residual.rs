@@ -76,7 +76,7 @@ pub(super) struct BranchInput {
 
 impl BranchInput {
     /// Wraps the claims on the limbs of a dense projection's input.
-    pub fn dense(limbs: [Factor; 2]) -> Self {
+    pub(crate) fn dense(limbs: [Factor; 2]) -> Self {
         Self {
             limbs: limbs.map(ProjectionInput::Dense),
         }
@@ -208,7 +208,7 @@ pub(super) struct Carry {
 
 impl Carry {
     /// Declares the table. [`Self::require`] must follow, which bounds `top`.
-    pub fn new(builder: &mut Builder, low: usize, top: u32) -> Self {
+    pub(crate) fn new(builder: &mut Builder, low: usize, top: u32) -> Self {
         let limit = 1i64 << (14 - low);
         builder.assume_window(top, (-limit, limit - 1));
         let table = carry_table(builder, low);
@@ -216,7 +216,7 @@ impl Carry {
     }
 
     /// Requires that `carry` is the rounded `sum`, which must not exceed [`MAX_LOW_ACCUMULATOR`].
-    pub fn require(
+    pub(crate) fn require(
         self,
         builder: &mut Builder,
         name: &str,

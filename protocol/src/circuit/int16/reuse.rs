@@ -20,7 +20,7 @@ pub(crate) struct TextShape {
 }
 
 impl TextShape {
-    pub fn of(input: &PublicInput) -> Self {
+    pub(crate) fn of(input: &PublicInput) -> Self {
         let mut starts: Vec<u32> = input.rows().iter().map(|row| row.start).collect();
         starts.dedup();
         starts.shrink_to_fit();
@@ -44,7 +44,7 @@ pub(crate) struct TextValues {
 impl TextValues {
     /// Returns the values of the circuits that are built with these tables. One circuit of these
     /// layers must have been built before, which validates the model.
-    pub fn new(
+    pub(crate) fn new(
         model: &Int16Model,
         tables: &ExpTables,
         short: Option<(ShortBlock, &ShortTables)>,
@@ -84,7 +84,7 @@ impl TextValues {
     }
 
     /// Returns an upper bound on the memory of the rotary tables.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.rotations
             .iter()
             .map(|table| size_of_val(table.as_slice()))
@@ -97,7 +97,7 @@ impl TextValues {
     /// # Soundness
     /// Both texts must have the same shape and short block. The builder's check for wraparound need
     /// not be repeated: a rotation has three terms, which reach at most 2^29 at any position.
-    pub fn replace(&self, old: &Self, circuit: &mut Circuit) -> Option<()> {
+    pub(crate) fn replace(&self, old: &Self, circuit: &mut Circuit) -> Option<()> {
         // A short block's masks and biases are tables too, and stay, like a delta slice's masks. So
         // that no rotation can be mistaken for one of them, all rotations must be found.
         let is_read = |table| {

@@ -39,7 +39,7 @@ pub(super) struct Router {
 }
 
 impl Router {
-    pub fn new(
+    pub(crate) fn new(
         builder: &mut Builder,
         experts: Experts,
         matrix: DeclaredMatrix,
@@ -69,7 +69,7 @@ impl Router {
     }
 
     /// Routes one token block. `u` is the claim on its normalised stream.
-    pub fn route(
+    pub(crate) fn route(
         &self,
         builder: &mut Builder,
         context: &Context<'_>,

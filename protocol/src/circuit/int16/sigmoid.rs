@@ -123,7 +123,7 @@ pub(super) struct SigmoidRouter {
 
 impl SigmoidRouter {
     /// Adds the table and the biases. `ranking` is that of all experts.
-    pub fn new(
+    pub(crate) fn new(
         builder: &mut Builder,
         experts: Experts,
         routing: &SigmoidRouting,

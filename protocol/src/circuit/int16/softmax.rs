@@ -88,7 +88,7 @@ pub(super) enum SoftmaxForm {
 }
 
 impl SoftmaxForm {
-    pub const fn of_attention(features: &LayerFeatures, form: LayerForm) -> Self {
+    pub(crate) const fn of_attention(features: &LayerFeatures, form: LayerForm) -> Self {
         match (Mass::of_attention(features), form) {
             (Mass::Fine, _) => Self::Fine,
             (Mass::Standard, LayerForm::Plain | LayerForm::Indexed) => Self::Plain,
@@ -126,7 +126,7 @@ pub(super) struct Softmax {
 
 impl Softmax {
     /// Adds the normaliser's columns. `shift` bits are dropped from every score.
-    pub fn new(
+    pub(crate) fn new(
         builder: &mut Builder,
         tables: &ExpTables,
         form: SoftmaxForm,
@@ -281,7 +281,7 @@ impl Softmax {
     /// difference is the sum D of the steps `E(i - 1) - E(i)`, each at most 1,025. For fewer than
     /// 2^19 keys that cannot wrap, so `D = below + above + 1 < 2^17`. And `E(i)` is at most 1,024
     /// times one more than its step, so the weights sum to less than `2^10 (2^17 + 2^19) < 2^30`.
-    pub fn finish(mut self, builder: &mut Builder, name: &str) {
+    pub(crate) fn finish(mut self, builder: &mut Builder, name: &str) {
         if self.form == SoftmaxForm::Lean {
             // Take the marks of far keys out of the sum. A false count changes it by more than the
             // slack can make up.

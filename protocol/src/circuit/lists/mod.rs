@@ -48,7 +48,7 @@ use std::ops::Range;
 
 /// Maximum number of tokens in a list, with its anchor. The sum of one limb of their gaps then
 /// stays far below p.
-pub const MAX_LISTED: usize = 128;
+pub(crate) const MAX_LISTED: usize = 128;
 /// Exclusive bound on the magnitude of a listed difference, which keeps its equation below p.
 pub const DIFFERENCE_LIMIT: i64 = 1 << 29;
 
@@ -231,7 +231,7 @@ impl SequenceLists {
     /// Returns whether the logits that decide the tokens include noise. A truncated answer's noise
     /// is added by the verifier, outside the circuit.
     #[must_use]
-    pub const fn has_noise(&self, is_sampled: bool) -> bool {
+    pub(crate) const fn has_noise(&self, is_sampled: bool) -> bool {
         is_sampled && self.truncation.is_none() && self.bounded.is_none()
     }
 

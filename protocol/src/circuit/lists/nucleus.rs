@@ -39,7 +39,7 @@ pub(crate) struct Nucleus {
 
 impl Nucleus {
     /// Starts a position at which top-k keeps this many `candidates`.
-    pub const fn new(noise: Noise, top_p: u32, min_p: u32, candidates: usize) -> Self {
+    pub(crate) const fn new(noise: Noise, top_p: u32, min_p: u32, candidates: usize) -> Self {
         Self {
             noise,
             top_p,
@@ -52,7 +52,7 @@ impl Nucleus {
     }
 
     /// Adds the next candidate by rank.
-    pub fn push(&mut self, (Reverse(score), id): Rank) {
+    pub(crate) fn push(&mut self, (Reverse(score), id): Rank) {
         let best = *self.best_score.get_or_insert(score);
         // Far smaller distances already have the weight 0.
         let distance = u32::try_from(best.abs_diff(score)).unwrap_or(u32::MAX);
@@ -71,7 +71,7 @@ impl Nucleus {
     }
 
     /// Returns the draw, unless it depends on the weights of the missing candidates.
-    pub fn draw(&self) -> Option<Draw> {
+    pub(crate) fn draw(&self) -> Option<Draw> {
         let &(least_total, last_winner) = self.prefixes.last()?;
         let most_total = least_total + self.missing as u128 * self.last_weight;
         // Returns the last prefix that top-p keeps, or `None` if that would need a missing candidate.

@@ -72,7 +72,7 @@ pub(crate) struct ShortTables(Arc<Mutex<Vec<ShortTable>>>);
 
 impl ShortTables {
     /// Shortens a table. The same allocation with the same axes gives the same allocation.
-    pub fn get_or_compute(&self, whole: &Arc<Vec<i32>>, axes: Axes) -> Arc<Vec<i32>> {
+    pub(crate) fn get_or_compute(&self, whole: &Arc<Vec<i32>>, axes: Axes) -> Arc<Vec<i32>> {
         // A poisoned lock is harmless, because only complete tables are stored.
         let mut tables = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let matches = |table: &&ShortTable| Arc::ptr_eq(&table.whole, whole) && table.axes == axes;

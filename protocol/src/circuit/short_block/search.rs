@@ -46,7 +46,7 @@ pub(super) struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    pub fn run(circuit: &'a Circuit, block: ShortBlock) -> Result<Found, &'static str> {
+    pub(crate) fn run(circuit: &'a Circuit, block: ShortBlock) -> Result<Found, &'static str> {
         let witness_len = circuit.columns.len() + circuit.sums.len();
         let mut search = Self {
             circuit,

@@ -217,7 +217,7 @@ pub(super) struct SpanRows {
 
 impl SpanRows {
     /// Returns the rows of a proof that is not a link.
-    pub fn of_tokens(descriptor: &Descriptor, tokens: usize) -> Self {
+    pub(crate) fn of_tokens(descriptor: &Descriptor, tokens: usize) -> Self {
         let padded_rows = TokenBlocks::blocks(tokens).rows();
         Self {
             own: short_block_if_merged(descriptor, tokens)
@@ -298,7 +298,7 @@ pub(in crate::verifier) struct SpanCircuit {
 
 impl SpanCircuit {
     /// Builds the verifier's circuit of a span, and checks that the statement's mode can prove it.
-    pub fn build(
+    pub(crate) fn build(
         model: &Registered,
         statement: &LazyStatement,
         span: &Range<usize>,
@@ -309,7 +309,7 @@ impl SpanCircuit {
     }
 
     /// Builds the circuits of a span's segments, and merges them.
-    pub fn merged(
+    pub(crate) fn merged(
         model: &Registered,
         statement: &LazyStatement,
         span: Range<usize>,
@@ -322,7 +322,7 @@ impl SpanCircuit {
     }
 
     /// Merges the circuits of a span's segments.
-    pub fn of_segments(
+    pub(crate) fn of_segments(
         model: &Registered,
         span: Range<usize>,
         mut circuits: Vec<Circuit>,

@@ -210,6 +210,8 @@ pub(in crate::verifier) fn verify_oracles<'a, S: HashSuite>(
     if oracles.len() != openings.len() {
         return Err(OpeningError::Params);
     }
+    // A joint leaf hashes the parts of all oracles in its tree, so no path can be checked until the
+    // first loop has collected them.
     let mut trees: Vec<OpenedTree<'_>> = Vec::new();
     let mut all_symbols = Vec::with_capacity(oracles.len());
     for (oracle, (&(root, rows), opening)) in oracles.iter().zip(openings).enumerate() {
@@ -229,6 +231,8 @@ pub(in crate::verifier) fn verify_oracles<'a, S: HashSuite>(
         if known_tree.is_some() && !opening.nodes.is_empty() {
             return reject(MerkleError::NodeCount);
         }
+        // A repeated oracle takes the symbols of its first occurrence, and adds no part to the
+        // tree.
         let is_table = layout.shared_tables() == Some(*root);
         let repeated = if is_table {
             known_tree.map(|_| tree.first)
@@ -254,6 +258,8 @@ pub(in crate::verifier) fn verify_oracles<'a, S: HashSuite>(
     }
     for tree in trees {
         let TreeOpening { symbols, nodes } = &openings[tree.first];
+        // Only the function tables have no parts. Their tree is an ordinary one, whose leaves hash
+        // the symbols themselves.
         let verdict = if tree.parts.is_empty() {
             let width = oracles[tree.first].1 + params.salt as usize;
             let digests = S::leaves(&symbols.chunks(width).collect::<Vec<_>>());

@@ -212,7 +212,7 @@ impl BatchedSegment {
 
     /// Returns the number of vectors.
     #[must_use]
-    pub fn vector_count(&self) -> usize {
+    pub(crate) fn vector_count(&self) -> usize {
         self.oracles.len() + EXTRA_VECTORS
     }
 

@@ -148,7 +148,10 @@ impl OpeningProof {
     ///
     /// # Errors
     /// As [`Self::read`].
-    pub fn read_rows(reader: &mut Reader<'_>, shape: &OpeningShape) -> Result<Self, BytesError> {
+    pub(crate) fn read_rows(
+        reader: &mut Reader<'_>,
+        shape: &OpeningShape,
+    ) -> Result<Self, BytesError> {
         let rows = shape
             .oracles
             .iter()

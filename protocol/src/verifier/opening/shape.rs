@@ -323,12 +323,12 @@ pub mod label {
     /// Weights of the oracles in the combined word.
     pub const THETA: &str = "opening/theta";
     /// Weights of the claims in a masked opening.
-    pub const TAU: &str = "opening/tau";
+    pub(crate) const TAU: &str = "opening/tau";
     /// The random point at which the pad row (the committed row of one-time masks) is evaluated,
     /// and its value there.
-    pub const PADS: &str = "opening/pads";
+    pub(crate) const PADS: &str = "opening/pads";
     /// Weight of the claims relative to the pad row's value.
-    pub const EPSILON: &str = "opening/epsilon";
+    pub(crate) const EPSILON: &str = "opening/epsilon";
     /// Weight of the θ-combination relative to the claimed combination.
     pub const CHI: &str = "opening/chi";
     /// Root of a committed word.

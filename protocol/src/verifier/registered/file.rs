@@ -112,6 +112,7 @@ impl Registered {
         let model = Self {
             descriptor,
             roots,
+            segment_digests: Vec::new(),
             tables,
             security,
             manifest,
@@ -149,7 +150,7 @@ impl Registered {
         let mut out = encode::append(out, &self.descriptor);
         let length = out[descriptor_start..].len() as u32;
         out[length_start..descriptor_start].copy_from_slice(&length.to_le_bytes());
-        for &root in self.segment_roots() {
+        for &root in &self.roots {
             write_digest(&mut out, root);
         }
         out.extend(self.tables.iter().flatten());

@@ -34,7 +34,7 @@ impl Registered {
     /// the group before it.
     fn later_group_starts(&self) -> impl Iterator<Item = usize> {
         let roots = if self.is_joint() {
-            self.segment_roots()
+            self.roots.as_slice()
         } else {
             &[]
         };
@@ -48,7 +48,7 @@ impl Registered {
     /// Returns the root of each group's joint tree of weights. Separate trees have none.
     #[must_use]
     pub fn group_roots(&self) -> Vec<Digest> {
-        let roots = self.segment_roots().iter().flatten().copied();
+        let roots = self.roots.iter().flatten().copied();
         let mut roots: Vec<Digest> = roots.filter(|_| self.is_joint()).collect();
         roots.dedup();
         roots

@@ -31,9 +31,10 @@ pub struct Registered {
     /// Description of the model, without its weight matrices.
     pub descriptor: Descriptor,
     /// Root of the tree that holds each segment's weights; `None` for segments without matrices. With
-    /// joint trees, the segments of a [group](Self::groups) have the same root, and segment digests
-    /// may follow the roots: see [`Self::segment_roots`].
+    /// joint trees, the segments of a [group](Self::groups) have the same root.
     pub roots: Vec<Option<Digest>>,
+    /// With joint trees, each segment's [digest](Self::segment_digest). Empty if no segment has one.
+    pub segment_digests: Vec<Option<Digest>>,
     /// Root of the committed lookup tables of functions. Present if the verifier opens the tables
     /// instead of evaluating them.
     pub tables: Option<Digest>,
@@ -63,7 +64,7 @@ impl Registered {
     /// Returns the root of the tree that holds a segment's weights, if it has any.
     #[must_use]
     pub fn weight_root(&self, segment: usize) -> Option<Digest> {
-        self.segment_roots().get(segment).copied().flatten()
+        self.roots.get(segment).copied().flatten()
     }
 
     /// Returns the format number in the header of this registration's proofs.
@@ -191,9 +192,11 @@ impl Registered {
         let segments = segment_count(&self.descriptor);
         self.roots.resize(segments, None);
         digests.resize(segments, None);
-        if digests.iter().any(Option::is_some) {
-            self.roots.extend(digests);
+        // The encoding does not tell absent digests from none at all, so equal files give equal values.
+        if digests.iter().all(Option::is_none) {
+            digests.clear();
         }
+        self.segment_digests = digests;
         self
     }
 
@@ -201,19 +204,7 @@ impl Registered {
     /// check downloads and to assign blame. The id covers it, but no verifier reads it.
     #[must_use]
     pub fn segment_digest(&self, index: usize) -> Option<Digest> {
-        let digests = &self.roots[self.segment_roots().len()..];
-        digests.get(index).copied().flatten()
-    }
-
-    /// Returns each segment's root: [`Self::roots`] without the segment digests that follow them in
-    /// a joint registration.
-    #[must_use]
-    pub fn segment_roots(&self) -> &[Option<Digest>] {
-        let segments = segment_count(&self.descriptor);
-        match self.roots.get(..segments) {
-            Some(roots) if self.is_joint() => roots,
-            _ => &self.roots,
-        }
+        self.segment_digests.get(index).copied().flatten()
     }
 
     /// Returns the id of the model's hash suite: Poseidon252 (for contracts) if its function tables
@@ -259,6 +250,7 @@ impl Registered {
     pub fn digest_without_roots(&self) -> Digest {
         let rest = Self {
             roots: Vec::new(),
+            segment_digests: Vec::new(),
             epoch: None,
             ..self.clone()
         };

@@ -110,8 +110,7 @@ impl Registered {
     #[must_use]
     pub fn with_joint_root(mut self, root: Digest) -> Self {
         self.security = self.security.joint();
-        let segments = self.segment_roots().len();
-        for segment_root in self.roots[..segments].iter_mut().flatten() {
+        for segment_root in self.roots.iter_mut().flatten() {
             *segment_root = root;
         }
         self
@@ -120,7 +119,7 @@ impl Registered {
     /// Returns the root of the joint tree of all weights, if there is one.
     #[must_use]
     pub fn joint_root(&self) -> Option<Digest> {
-        let first = self.segment_roots().iter().flatten().next();
+        let first = self.roots.iter().flatten().next();
         first
             .copied()
             .filter(|_| self.is_joint() && !self.is_grouped())

@@ -277,6 +277,7 @@ impl ModelMemory {
         let registered = Registered {
             descriptor: descriptor.clone(),
             roots: vec![Some(Digest::default()); segment_count(descriptor)],
+            segment_digests: Vec::new(),
             tables: None,
             security: SecurityParams::standard(descriptor.blowup_log()),
             manifest: Digest::default(),

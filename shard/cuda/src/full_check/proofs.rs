@@ -185,6 +185,7 @@ pub(super) fn hidden<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> 
     let blank = Registered {
         descriptor: model.descriptor.clone(),
         roots: vec![Some(Digest::default()); segment_count(&model.descriptor)],
+        segment_digests: Vec::new(),
         tables: None,
         security: TOY_SECURITY,
         manifest: MANIFEST,
@@ -198,8 +199,8 @@ pub(super) fn hidden<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> 
         secret: Key::new([1; 32]),
     };
     let cpu = Simd::default();
-    let roots = hiding::commit_weights::<Blake2s, _>(&hidden.prover(&cpu), &|_| ());
-    hidden.registered.roots = roots.map_err(CheckError::stopped)?;
+    let committed = hiding::commit_weights::<Blake2s, _>(&hidden.prover(&cpu), &|_| ());
+    hidden.registered = committed.map_err(CheckError::stopped)?;
     ensure_equal("a proof", hidden.proof(gpu)?, hidden.proof(&cpu)?)
 }
 

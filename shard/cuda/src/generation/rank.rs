@@ -34,7 +34,7 @@ pub(super) struct Rank {
 }
 
 impl Rank {
-    pub fn new(
+    pub(crate) fn new(
         gpu: &GenerationGpu,
         model: &Int16Model,
         share: &Share,

@@ -60,6 +60,7 @@ pub fn count_llama_layer(devices: Vec<Host>) -> CountedProof<()> {
     let blank = Registered {
         descriptor: descriptor.clone(),
         roots: vec![Some(Digest::default()); 3],
+        segment_digests: Vec::new(),
         tables: None,
         security: SecurityParams::standard(descriptor.blowup_log()),
         manifest: [7; 32],

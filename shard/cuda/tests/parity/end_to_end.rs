@@ -9,7 +9,6 @@ use crate::devices::{LINK_NEVER_FAILS, gpu, group, host};
 use crate::hidden::assert_no_cpu_columns;
 use crate::layer_groups::GroupedJob;
 use obelysk_cuda::{CudaBackend, Device, DeviceError, attempt};
-use obelysk_model::toy::{self, DecoderToy, Int16Toy};
 use obelysk_model::{IntegerModel, infer};
 use obelysk_protocol::circuit::descriptor::Sections;
 use obelysk_protocol::circuit::lists::{self, SequenceLists, TokenMask};
@@ -24,6 +23,7 @@ use obelysk_shard::local::prove_with_mode;
 use obelysk_shard::registration::{Codewords, register_with_codewords};
 use obelysk_test_driver::is_active as is_stand_in;
 use obelysk_test_gpu::host::Host;
+use obelysk_test_models::toy::{self, DecoderToy, Int16Toy};
 use std::slice;
 
 /// Few queries and proof-of-work bits (`g_*`), so that toy proofs are fast. Not secure.

@@ -268,6 +268,7 @@ fn a_proof_uploads_weights_only_if_generation_has_none() {
     let registered = Registered {
         descriptor: job.descriptor.clone(),
         roots: vec![Some(Digest::default()); weights.segments()],
+        segment_digests: Vec::new(),
         tables: None,
         security: SecurityParams::standard(job.descriptor.blowup_log()),
         manifest: Digest::default(),

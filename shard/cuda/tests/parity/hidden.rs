@@ -48,6 +48,7 @@ impl HiddenModel {
         let blank = Registered {
             descriptor: model.descriptor.clone(),
             roots: vec![Some(Digest::default()); 3],
+            segment_digests: Vec::new(),
             tables: None,
             security,
             manifest: [7; 32],
@@ -60,8 +61,9 @@ impl HiddenModel {
             dir: tempfile::tempdir().unwrap(),
             secret: Key::new([secret; 32]),
         };
-        let roots = hiding::commit_weights::<Blake2s, _>(&hidden.prover(&Simd::default()), &|_| ());
-        hidden.registered.roots = roots.unwrap();
+        let committed =
+            hiding::commit_weights::<Blake2s, _>(&hidden.prover(&Simd::default()), &|_| ());
+        hidden.registered = committed.unwrap();
         hidden
     }
 

@@ -123,7 +123,7 @@ fn two_models_generate_on_gpus_that_prove_over_a_link_of_their_own() {
         let model = toy::int16(&Int16Toy::default());
         let tokens = |offload| {
             let mut batch = BatchGenerator::with_offload(&model.descriptor, offload).unwrap();
-            batch.join_sampled(&[1, 2], None).unwrap();
+            batch.join(&[1, 2]).unwrap();
             let steps = (0..TOKENS).flat_map(|_| batch.try_step(&model.weights).unwrap());
             steps.map(|token| token.id).collect::<Vec<_>>()
         };

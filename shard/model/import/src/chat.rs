@@ -86,15 +86,6 @@ impl ChatTemplate {
     ) -> Result<String, ChatError> {
         self.0.render_with(messages, settings)
     }
-
-    /// Renders a conversation with tools and template variables; see
-    /// [`Template::render_conversation`].
-    ///
-    /// # Errors
-    /// Same as [`Self::render`]. Also fails if the template drops a message that is continued.
-    pub fn render_conversation(&self, conversation: &Conversation) -> Result<String, ChatError> {
-        self.0.render_conversation(conversation)
-    }
 }
 
 impl AsRef<Template> for ChatTemplate {

@@ -70,7 +70,7 @@ pub struct LatentSpec {
 
 impl LatentSpec {
     /// Largest size, which is that of a part in the circuits.
-    pub const MAX_CHANNELS: usize = Latents::MAX_CHANNELS as usize;
+    pub(crate) const MAX_CHANNELS: usize = Latents::MAX_CHANNELS as usize;
     /// The epsilon of the latents' norms, which no setting changes.
     pub const NORM_EPS: f64 = 1e-6;
     /// The shared key is padded to at most this block, which is wide enough for any tile.

@@ -34,7 +34,7 @@ pub struct Layout {
 
 impl Layout {
     /// Llama's names, and the most common ones for what Llama lacks.
-    pub const LLAMA: Self = Self {
+    pub(crate) const LLAMA: Self = Self {
         has_fused_qkv: false,
         has_indexer: false,
         has_output_bias: true,

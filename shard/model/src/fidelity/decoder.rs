@@ -64,7 +64,7 @@ pub(super) struct PositionComparison {
 
 impl PositionComparison {
     /// Compares the logits of both models, given the token that actually follows in the text.
-    pub fn new(float: &[f32], integer: &[f64], next: u32) -> Self {
+    pub(crate) fn new(float: &[f32], integer: &[f64], next: u32) -> Self {
         let float: Vec<f64> = float.iter().map(|&v| f64::from(v)).collect();
         // `p` and `q` are the log-probabilities of the float and the integer model.
         let p = log_softmax(&float);
@@ -101,7 +101,7 @@ pub fn compare_decoder(
 }
 
 impl DecoderTotals {
-    pub fn report(self) -> Result<DecoderFidelity, FidelityError> {
+    pub(crate) fn report(self) -> Result<DecoderFidelity, FidelityError> {
         if self.tokens == 0 {
             return Err(FidelityError::Empty);
         }

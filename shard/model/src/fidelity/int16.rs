@@ -45,7 +45,7 @@ pub(crate) struct LayerPair<'a> {
 
 impl StreamPair {
     /// Builds the public input for a text of at least two tokens.
-    pub fn input(ids: &[u32]) -> PublicInput {
+    pub(crate) fn input(ids: &[u32]) -> PublicInput {
         PublicInput {
             ids: ids.to_vec(),
             sequences: vec![Sequence::greedy(1, ids.len() as u32 - 1)],
@@ -54,7 +54,7 @@ impl StreamPair {
     }
 
     /// Embeds a text of at least two tokens, giving the streams before the first layer.
-    pub fn embed(
+    pub(crate) fn embed(
         graph: &FloatDecoder,
         descriptor: &Int16Model,
         weights: &SegmentWeights,
@@ -173,7 +173,7 @@ impl DecoderTotals {
     }
 
     /// Adds the logits of texts that have passed all layers.
-    pub fn add_logits(
+    pub(crate) fn add_logits(
         &mut self,
         graph: &FloatDecoder,
         descriptor: &Int16Model,

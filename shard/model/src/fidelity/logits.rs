@@ -133,7 +133,7 @@ fn load<T: Copy + Default>(values: &[T]) -> [T; LANES] {
 
 impl LogitPair<'_> {
     /// Compares the logits at every position.
-    pub fn compare(&self) -> Vec<LogitComparison> {
+    pub(crate) fn compare(&self) -> Vec<LogitComparison> {
         let count = self.next_ids.len();
         (0..count.div_ceil(LANES))
             .into_par_iter()

@@ -32,7 +32,7 @@ pub(crate) struct DeltaRanges {
 
 impl DeltaRanges {
     /// Widens the ranges to cover those of another text.
-    pub fn include(&mut self, other: &Self) {
+    pub(crate) fn include(&mut self, other: &Self) {
         for (own, other) in self.convolved.iter_mut().zip(other.convolved) {
             *own = own.max(other);
         }

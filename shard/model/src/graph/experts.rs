@@ -13,7 +13,7 @@ use crate::import::{DecoderSpec, ExpertConfig, ExpertGroups};
 /// The matrices of one expert, with one row per output.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
-pub struct ExpertWeights<'a> {
+pub(crate) struct ExpertWeights<'a> {
     /// Gate projection, `[ffn, d]`.
     pub gate: &'a [f32],
     /// Up projection, `[ffn, d]`.
@@ -25,7 +25,7 @@ pub struct ExpertWeights<'a> {
 /// The biases of a mixture of experts.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
-pub struct ExpertBiases<'a> {
+pub(crate) struct ExpertBiases<'a> {
     /// Biases of the gate projections, `[experts, ffn]`.
     pub gate: &'a [f32],
     /// Biases of the up projections, `[experts, ffn]`.
@@ -37,7 +37,7 @@ pub struct ExpertBiases<'a> {
 impl FloatLayer {
     /// Returns the biases of the experts and the router, if the layer has any.
     #[must_use]
-    pub fn expert_biases(&self, config: &DecoderSpec) -> Option<ExpertBiases<'_>> {
+    pub(crate) fn expert_biases(&self, config: &DecoderSpec) -> Option<ExpertBiases<'_>> {
         let count = config.experts().filter(|experts| experts.has_biases)?.count;
         let (gate, rest) = self
             .gate_bias
@@ -53,14 +53,14 @@ impl FloatLayer {
 
     /// Returns the router, `[experts, d]`. It is empty in a dense layer.
     #[must_use]
-    pub fn router(&self, config: &DecoderSpec) -> &[f32] {
+    pub(crate) fn router(&self, config: &DecoderSpec) -> &[f32] {
         let count = config.experts().map_or(0, |experts| experts.count);
         &self.gate[self.gate.len() - count * config.width..]
     }
 
     /// Returns the matrices of expert `index`, which must be less than the number of experts.
     #[must_use]
-    pub fn expert(&self, config: &DecoderSpec, index: usize) -> ExpertWeights<'_> {
+    pub(crate) fn expert(&self, config: &DecoderSpec, index: usize) -> ExpertWeights<'_> {
         let len = config.ffn * config.width;
         let [gate, up, down] =
             [&self.gate, &self.up, &self.down].map(|stack| &stack[index * len..][..len]);
@@ -164,7 +164,7 @@ fn rank_in_groups(ranking: &mut Vec<usize>, groups: ExpertGroups, affinity: impl
 impl Routed {
     /// Returns the inputs of one expert's down projection, `ffn x` the tokens of that expert.
     #[must_use]
-    pub fn down_inputs(&self, expert: usize) -> Vec<f32> {
+    pub(crate) fn down_inputs(&self, expert: usize) -> Vec<f32> {
         self.batches.get(expert).map_or_else(Vec::new, |batch| {
             self.gather(&self.product, &batch.starts, self.ffn)
         })

@@ -130,7 +130,10 @@ impl Graph {
     ///
     /// # Errors
     /// Fails on an unknown architecture, or on a tensor that is missing or has the wrong shape.
-    pub fn from_parts(config: &EncoderConfig, tensors: &TensorStore) -> Result<Self, ImportError> {
+    pub(crate) fn from_parts(
+        config: &EncoderConfig,
+        tensors: &TensorStore,
+    ) -> Result<Self, ImportError> {
         bert::build(config, tensors)
     }
 

@@ -31,14 +31,14 @@ pub(super) struct WeightFile {
 }
 
 impl WeightFile {
-    pub fn on_disk(path: &Path) -> Self {
+    pub(crate) fn on_disk(path: &Path) -> Self {
         Self {
             path: path.into(),
             source: None,
         }
     }
 
-    pub fn from_source(name: &str, source: Arc<dyn ByteSource>) -> Self {
+    pub(crate) fn from_source(name: &str, source: Arc<dyn ByteSource>) -> Self {
         Self {
             path: Path::new(name).into(),
             source: Some(Arc::new(AssertUnwindSafe(source))),
@@ -46,12 +46,12 @@ impl WeightFile {
     }
 
     /// Returns the path to show in errors.
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Returns the file's name in the checkpoint.
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         let name = if self.source.is_some() {
             self.path.as_os_str()
         } else {
@@ -60,7 +60,7 @@ impl WeightFile {
         name.to_string_lossy().into_owned()
     }
 
-    pub fn read_at(&self, offset: u64, out: &mut [u8]) -> Result<(), ImportError> {
+    pub(crate) fn read_at(&self, offset: u64, out: &mut [u8]) -> Result<(), ImportError> {
         let read = match &self.source {
             Some(source) => source.read_at(&self.name(), offset, out),
             None => File::open(&self.path).and_then(|mut file| {

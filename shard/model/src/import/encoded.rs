@@ -75,7 +75,7 @@ pub(super) struct FileTensor {
 impl FileTensor {
     /// Describes the tensor whose bytes begin at `start`. The caller has checked that the file
     /// holds them. Returns `None` if `stored_shape` does not suit the type or the layout.
-    pub fn new(
+    pub(crate) fn new(
         file: WeightFile,
         start: u64,
         dtype: GgufType,

@@ -53,7 +53,7 @@ pub(super) struct StoredTensor {
 }
 
 impl StoredTensor {
-    pub fn range(&self) -> ByteRange {
+    pub(crate) fn range(&self) -> ByteRange {
         let bytes = self.shape.iter().product::<usize>() * self.dtype.bitsize() / 8;
         ByteRange {
             file: self.file.name(),
@@ -61,7 +61,7 @@ impl StoredTensor {
         }
     }
 
-    pub fn read_bytes(&self, range: Range<usize>) -> Result<Vec<u8>, ImportError> {
+    pub(crate) fn read_bytes(&self, range: Range<usize>) -> Result<Vec<u8>, ImportError> {
         let mut bytes = vec![0; range.len()];
         self.file
             .read_at(self.start + range.start as u64, &mut bytes)?;
@@ -106,20 +106,8 @@ impl TensorStore {
         }
     }
 
-    /// Opens the safetensors files that `source` serves. `files` gives the name and size of each.
-    /// Only their headers are read. Packed integers also need the model's settings, and are refused.
-    ///
-    /// # Errors
-    /// Fails if a header cannot be read or does not match its file's size, or if two files contain
-    /// the same tensor.
-    pub fn from_source(
-        source: Arc<dyn ByteSource>,
-        files: &BTreeMap<String, u64>,
-    ) -> Result<Self, ImportError> {
-        Self::from_encoded_source(source, files, &WeightEncoding::default())
-    }
-
-    /// Like [`Self::from_source`], for weights in this encoding.
+    /// Opens the safetensors files that `source` serves, whose weights have this encoding. `files` gives
+    /// the name and size of each. Only their headers are read.
     pub(crate) fn from_encoded_source(
         source: Arc<dyn ByteSource>,
         files: &BTreeMap<String, u64>,
@@ -288,7 +276,7 @@ impl TensorStore {
     ///
     /// # Errors
     /// As [`Self::get`].
-    pub fn equal(&self, names: [&str; 2], shape: &[usize]) -> Result<bool, ImportError> {
+    pub(crate) fn equal(&self, names: [&str; 2], shape: &[usize]) -> Result<bool, ImportError> {
         let row_count = shape.first().copied().unwrap_or(1);
         let row_len = shape.iter().skip(1).product::<usize>();
         let rows_per_chunk = (CHUNK_BYTES / row_len.max(1)).max(1);

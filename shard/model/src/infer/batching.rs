@@ -16,8 +16,8 @@ use super::{decoder, int16};
 use crate::machine::MemoryClaim;
 use obelysk_protocol::circuit::decoding::{Chooser, Chosen, Decoding, DecodingError};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
-use obelysk_protocol::circuit::lists::{TokenMask, Truncation};
-use obelysk_protocol::circuit::sampling::{Noise, Sampling};
+use obelysk_protocol::circuit::lists::TokenMask;
+use obelysk_protocol::circuit::sampling::Noise;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -202,35 +202,6 @@ impl<'d> BatchGenerator<'d> {
         self.pending.push((sequence, prompt.to_vec()));
         self.choosers.extend(chooser.map(|it| (sequence, it)));
         Ok(sequence)
-    }
-
-    /// Like [`Self::join`], but samples the sequence's tokens if `sampling` is set.
-    ///
-    /// # Errors
-    /// Same as [`Self::join`]. Also fails if the model does not support sampling at this
-    /// temperature.
-    pub fn join_sampled(
-        &mut self,
-        prompt: &[u32],
-        sampling: Option<Sampling>,
-    ) -> Result<usize, InferError> {
-        self.join_with(prompt, &Decoding::new(sampling))
-    }
-
-    /// Like [`Self::join_sampled`], but draws only from the tokens that top-k and top-p keep.
-    ///
-    /// # Errors
-    /// Same as [`Self::join_sampled`].
-    pub fn join_truncated(
-        &mut self,
-        prompt: &[u32],
-        sampling: Sampling,
-        truncation: Truncation,
-    ) -> Result<usize, InferError> {
-        self.join_with(
-            prompt,
-            &Decoding::from(truncation).with_sampling(Some(sampling)),
-        )
     }
 
     /// Starts a sequence that has just joined from the longest prefix of its prompt that a running or

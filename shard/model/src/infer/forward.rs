@@ -1,5 +1,5 @@
 //! Implements the fast forward pass of encoders. It is vectorised along the token axis and equals
-//! `reference` bit for bit.
+//! the reference bit for bit.
 //!
 //! The token index varies fastest in every array, and `t_pad` is the number of tokens including
 //! padding. The parent module defines the shapes and the traces (intermediate values) that these

@@ -105,7 +105,7 @@ pub fn add_scaled(out: &mut [i32], w: i32, x: &[i32]) {
 
 /// Drops `e` bits from each accumulator of a row, with rounding, and clamps the result to 16 bits:
 /// `clip16(floor((acc + 2^(e-1)) / 2^e))`.
-pub fn clip(acc: &[i32], e: u8) -> impl Iterator<Item = i32> {
+pub(crate) fn clip(acc: &[i32], e: u8) -> impl Iterator<Item = i32> {
     let half = 1i32 << (e - 1);
     acc.iter()
         .map(move |&a| (a.wrapping_add(half) >> e).clamp(-32_768, 32_767))

@@ -2,8 +2,8 @@
 //! traces of intermediate values, and the conversion of the result to an embedding. Decoders are in
 //! the submodules.
 //!
-//! `reference` defines the semantics in simple, slow code. `forward` equals it bit for bit and is
-//! used everywhere else. The token index varies fastest in every array, and `t_pad` is the number
+//! The reference executor in `tests/models` defines the semantics in simple, slow code. `forward` equals
+//! it bit for bit. The token index varies fastest in every array, and `t_pad` is the number
 //! of tokens padded to a power of two. The value of channel `c` at token `t` is at index
 //! `c * t_pad + t`, and the score of query `i` and key `j` in head `h` is at index
 //! `(h * t_pad + j) * t_pad + i`. In formulas, `q` are int8 weights, `E` is the exponential table,
@@ -24,7 +24,6 @@ mod kernel;
 mod offloaded;
 mod prefix_cache;
 pub mod products;
-pub mod reference;
 mod sequences;
 mod source;
 
@@ -389,7 +388,7 @@ fn check_tokens(descriptor: &Encoder, tokens: usize, t_pad: usize) -> Result<(),
 
 /// Checks the inputs of the embedding segment. Returns its matrix, and the offsets of the position
 /// and token type tables within it.
-fn check_embed<'w>(
+pub fn check_embed<'w>(
     descriptor: &Encoder,
     weights: &'w SegmentWeights,
     ids: &[u32],
@@ -424,7 +423,8 @@ fn check_embed<'w>(
     Ok((&weights.matrices[0], axis))
 }
 
-fn check_layer(
+/// Checks the sizes and shifts of a layer, and of the state `u` that enters it.
+pub fn check_layer(
     descriptor: &Encoder,
     spec: &LayerSpec,
     weights: &SegmentWeights,

@@ -28,7 +28,7 @@ pub(super) struct OffloadedSequences<'d> {
 }
 
 impl<'d> OffloadedSequences<'d> {
-    pub fn new(offload: Offload<'d>, model: &'d Int16Model) -> Self {
+    pub(crate) fn new(offload: Offload<'d>, model: &'d Int16Model) -> Self {
         Self {
             offload,
             model,
@@ -38,17 +38,17 @@ impl<'d> OffloadedSequences<'d> {
     }
 
     /// Frees a sequence's KV cache.
-    pub fn leave(&mut self, sequence: usize) {
+    pub(crate) fn leave(&mut self, sequence: usize) {
         self.sequences.remove(&sequence);
     }
 
     /// Returns whether the KV caches can grow by this many positions without displacing weights.
-    pub fn has_room(&self, positions: usize) -> bool {
+    pub(crate) fn has_room(&self, positions: usize) -> bool {
         self.is_on_cpu || self.offload.accelerator().has_room(positions)
     }
 
     /// Returns the most of a sequence's first `positions` from which the accelerator can start another.
-    pub fn resumable(&self, sequence: usize, positions: usize) -> usize {
+    pub(crate) fn resumable(&self, sequence: usize, positions: usize) -> usize {
         let accelerator = self.offload.accelerator();
         self.sequences.get(&sequence).map_or(positions, |own| {
             accelerator.resumable_rows(own.cache.id, positions as u32) as usize
@@ -81,7 +81,7 @@ impl<'d> OffloadedSequences<'d> {
 
     /// Appends `tokens` at `positions` of their sequences, and returns the token that follows each
     /// of `output_rows`. `on_out_of_range` is that of a [`Pass`].
-    pub fn step(
+    pub(crate) fn step(
         &mut self,
         source: &dyn Source,
         tokens: &[InputToken],
@@ -130,7 +130,7 @@ impl<'d> OffloadedSequences<'d> {
 
     /// Hands all sequences to the CPU after `error`, and returns the tokens that it must feed
     /// again. Returns the error if the CPU may not take over.
-    pub fn fall_back(
+    pub(crate) fn fall_back(
         &mut self,
         error: GenerationError,
     ) -> Result<Vec<InputToken>, GenerationError> {

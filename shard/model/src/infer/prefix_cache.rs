@@ -67,7 +67,7 @@ pub(super) struct PrefixCache {
 }
 
 impl PrefixCache {
-    pub fn new(max_tokens: usize) -> Self {
+    pub(crate) fn new(max_tokens: usize) -> Self {
         Self {
             max_tokens,
             ..Self::default()
@@ -85,7 +85,7 @@ impl PrefixCache {
     /// Adds an empty, running sequence. Returns the longest prefix of `ids` that it can copy from another
     /// sequence of the scope, and marks that one as used. `resumable` takes a sequence and a number of
     /// its tokens, and says how many of them can be copied.
-    pub fn join(
+    pub(crate) fn join(
         &mut self,
         sequence: usize,
         scope: CacheScope,
@@ -125,7 +125,7 @@ impl PrefixCache {
     }
 
     /// Records tokens whose keys and values were appended to their sequences.
-    pub fn record(&mut self, tokens: impl IntoIterator<Item = InputToken>) {
+    pub(crate) fn record(&mut self, tokens: impl IntoIterator<Item = InputToken>) {
         for token in tokens {
             if let Some(entry) = self.entries.get_mut(&token.sequence) {
                 entry.ids.push(token.id);
@@ -135,7 +135,7 @@ impl PrefixCache {
 
     /// Retains a sequence that has ended, if that is of any use. Returns the sequences whose KV
     /// caches must be freed, which may include this one.
-    pub fn retain(&mut self, sequence: usize) -> Vec<usize> {
+    pub(crate) fn retain(&mut self, sequence: usize) -> Vec<usize> {
         let Some(mut ended) = self
             .entries
             .remove(&sequence)
@@ -170,7 +170,7 @@ impl PrefixCache {
     }
 
     /// Returns the number of tokens in all retained sequences.
-    pub fn tokens(&self) -> usize {
+    pub(crate) fn tokens(&self) -> usize {
         self.retained()
             .map(|entry| entry.ids.len() + self.state_tokens)
             .sum()
@@ -181,7 +181,7 @@ impl PrefixCache {
     }
 
     /// Removes and returns the least recently used retained sequence, other than `spared`.
-    pub fn evict(&mut self, spared: Option<usize>) -> Option<usize> {
+    pub(crate) fn evict(&mut self, spared: Option<usize>) -> Option<usize> {
         let (_, sequence) = self
             .entries
             .iter()

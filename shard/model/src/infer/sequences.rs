@@ -35,7 +35,7 @@ pub(super) struct KvHeadCache {
 impl KvHeadCache {
     /// Returns a copy of the first `positions` of the cache's `length` positions. The cache of a
     /// slice without attention is empty, and so is one that an accelerator holds.
-    pub fn prefix(&self, positions: usize, length: usize) -> Self {
+    pub(crate) fn prefix(&self, positions: usize, length: usize) -> Self {
         let end = self.keys.len() / length.max(1) * positions;
         Self {
             keys: self.keys[..end].to_vec(),
@@ -69,7 +69,7 @@ pub(super) struct Sequences {
 
 impl Sequences {
     /// Creates `count` empty sequences.
-    pub fn new(count: usize, limits: DecoderLimits) -> Self {
+    pub(crate) fn new(count: usize, limits: DecoderLimits) -> Self {
         let empty_cache = vec![KvHeadCache::default(); limits.kv_heads as usize];
         Self {
             limits,
@@ -82,7 +82,7 @@ impl Sequences {
     }
 
     /// Adds an empty sequence and returns its index.
-    pub fn join(&mut self) -> usize {
+    pub(crate) fn join(&mut self) -> usize {
         let free_slot = self.lengths.iter().position(Option::is_none);
         let sequence = free_slot.unwrap_or(self.lengths.len());
         if free_slot.is_none() {
@@ -97,7 +97,7 @@ impl Sequences {
     }
 
     /// Removes a sequence and frees its slot for reuse.
-    pub fn leave(&mut self, sequence: usize) {
+    pub(crate) fn leave(&mut self, sequence: usize) {
         if let Some(length) = self.lengths.get_mut(sequence) {
             *length = None;
             self.overflows.remove(&sequence);
@@ -111,7 +111,7 @@ impl Sequences {
 
     /// Returns the most of a sequence's first `positions` from which another can start. A recurrent
     /// state cannot be cut back to every position.
-    pub fn resumable(&self, sequence: usize, positions: usize) -> usize {
+    pub(crate) fn resumable(&self, sequence: usize, positions: usize) -> usize {
         RecurrentCache::resumable(
             self.recurrent.iter().map(|layer| &layer[sequence]),
             positions,
@@ -143,12 +143,12 @@ impl Sequences {
     }
 
     /// Returns where values have left their calibrated range in a sequence.
-    pub fn overflows(&self, sequence: usize) -> OverflowRows {
+    pub(crate) fn overflows(&self, sequence: usize) -> OverflowRows {
         self.overflows.get(&sequence).copied().unwrap_or_default()
     }
 
     /// Frees the room that a sequence's KV caches have for further tokens.
-    pub fn shrink(&mut self, sequence: usize) {
+    pub(crate) fn shrink(&mut self, sequence: usize) {
         let heads = self
             .caches
             .iter_mut()
@@ -160,19 +160,19 @@ impl Sequences {
     }
 
     /// Returns the number of tokens fed to a sequence so far, or 0 if the sequence does not exist.
-    pub fn length(&self, sequence: usize) -> usize {
+    pub(crate) fn length(&self, sequence: usize) -> usize {
         self.lengths.get(sequence).copied().flatten().unwrap_or(0)
     }
 
     /// Returns whether a sequence has reached the context length, so that no token can be appended.
-    pub fn is_full(&self, sequence: usize) -> bool {
+    pub(crate) fn is_full(&self, sequence: usize) -> bool {
         self.length(sequence) >= self.limits.context_length as usize
     }
 
     /// Returns the position that each token would have in its sequence. Fails if there are no
     /// tokens, if an id is outside the vocabulary, or if a sequence does not exist or would exceed
     /// the context length.
-    pub fn next_positions(&self, tokens: &[InputToken]) -> Result<Vec<u32>, InferError> {
+    pub(crate) fn next_positions(&self, tokens: &[InputToken]) -> Result<Vec<u32>, InferError> {
         if tokens.is_empty() {
             return Err(InferError::Empty);
         }
@@ -207,7 +207,7 @@ impl Sequences {
 
     /// Sets the length of every sequence to zero. Call this only while the KV caches are empty,
     /// because an accelerator holds them.
-    pub fn rewind(&mut self) {
+    pub(crate) fn rewind(&mut self) {
         self.lengths
             .iter_mut()
             .flatten()

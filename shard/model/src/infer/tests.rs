@@ -2,6 +2,7 @@
 //! softmax against their definitions in wider arithmetic.
 
 use super::*;
+use crate::reference::encoder as reference;
 use crate::toy::{self, Prng, Shape};
 use obelysk_protocol::circuit::descriptor::NormSpec;
 

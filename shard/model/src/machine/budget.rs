@@ -93,7 +93,7 @@ impl MemoryBudget {
 
     /// Returns the memory that matrix products may retain even if the reserve is not free.
     #[must_use]
-    pub const fn product_bytes(self) -> usize {
+    pub(crate) const fn product_bytes(self) -> usize {
         self.bytes / 12
     }
 

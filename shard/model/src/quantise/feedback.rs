@@ -23,7 +23,7 @@ pub(super) struct Feedback {
 
 impl Feedback {
     /// Disables feedback, so that each weight is rounded independently.
-    pub fn none(inputs: usize) -> Self {
+    pub(crate) fn none(inputs: usize) -> Self {
         Self {
             inputs,
             columns: Vec::new(),
@@ -32,7 +32,7 @@ impl Feedback {
 
     /// Decomposes a row-major covariance matrix. Only the lower triangle, including the diagonal,
     /// is read.
-    pub fn new(covariance: &[f64], inputs: usize) -> Self {
+    pub(crate) fn new(covariance: &[f64], inputs: usize) -> Self {
         Self::with_damping(covariance, inputs, DAMPING)
     }
 

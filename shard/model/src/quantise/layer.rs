@@ -55,7 +55,7 @@ struct QueryKey {
 }
 
 impl LayerQuantiser<'_, '_> {
-    pub fn build(&mut self) -> Result<(LayerSpec, SegmentWeights), QuantiseError> {
+    pub(crate) fn build(&mut self) -> Result<(LayerSpec, SegmentWeights), QuantiseError> {
         let nodes = self.nodes;
         let QueryKey {
             q: (q, q_matrix),

@@ -177,7 +177,7 @@ impl FoldedLinear {
     }
 
     /// Returns the number of outputs, N.
-    pub fn outputs(&self) -> usize {
+    pub(crate) fn outputs(&self) -> usize {
         self.bias.len()
     }
 
@@ -276,7 +276,7 @@ impl FoldedLinear {
     }
 
     /// Rounds the weights to int8. In row `n`, one accumulator unit has the real value `step(n)`.
-    pub fn round(&self, step: impl Fn(usize) -> f64 + Sync) -> Vec<i8> {
+    pub(crate) fn round(&self, step: impl Fn(usize) -> f64 + Sync) -> Vec<i8> {
         self.round_rows(&Vec::from_iter(0..self.step.len()), step)
     }
 

@@ -109,18 +109,6 @@ pub enum QuantiseError {
         /// The unsupported operation.
         step: &'static str,
     },
-    /// The public registration would leak information about the hidden weights. No architecture
-    /// that supports 16-bit weights causes this error.
-    #[error(
-        "the weights of {architecture} cannot be hidden: it has {tell}, which would be public in \
-         its registration"
-    )]
-    Tells {
-        /// Architecture as published.
-        architecture: String,
-        /// The feature that would leak.
-        tell: &'static str,
-    },
     /// The float model cannot be run or read.
     #[error("calibration: {0}")]
     Float(String),

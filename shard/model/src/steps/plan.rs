@@ -283,7 +283,8 @@ impl Plan {
         .with_new_digest())
     }
 
-    /// Like [`TensorStore::from_source`], for weights in the encoding that this model declares.
+    /// Opens the safetensors files that `source` serves, in the encoding that this model declares. `files`
+    /// gives the name and size of each.
     ///
     /// # Errors
     /// As that function. Also fails if the tensors do not suit the encoding.

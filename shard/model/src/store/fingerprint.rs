@@ -59,7 +59,7 @@ impl std::fmt::Debug for Fingerprint {
 }
 
 impl Fingerprint {
-    pub fn new(segment: &SegmentWeights, digest: [u8; DIGEST_BYTES]) -> Self {
+    pub(crate) fn new(segment: &SegmentWeights, digest: [u8; DIGEST_BYTES]) -> Self {
         let mut end = FILE_HEADER_BYTES;
         let mut matrices = Vec::new();
         for matrix in &segment.matrices {
@@ -91,12 +91,12 @@ impl Fingerprint {
     }
 
     /// Returns the size of the weights, with a few bytes of headers.
-    pub const fn bytes(&self) -> usize {
+    pub(crate) const fn bytes(&self) -> usize {
         self.digest_offset
     }
 
     /// Opens the file if it states the same digest. It may still be damaged.
-    pub fn open(&self, path: &Path) -> Option<File> {
+    pub(crate) fn open(&self, path: &Path) -> Option<File> {
         let file = File::open(path).ok()?;
         let mut digest = [0; DIGEST_BYTES];
         file.read_exact_at(&mut digest, self.digest_offset as u64)

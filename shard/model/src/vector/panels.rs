@@ -185,7 +185,7 @@ impl PackedLines {
 
 /// A bit-packed panel.
 #[derive(Clone, Copy, Debug)]
-pub struct PackedPanel<'a> {
+pub(crate) struct PackedPanel<'a> {
     /// Bits per value: one of [`BIT_WIDTHS`].
     bits: usize,
     blocks: usize,
@@ -207,13 +207,13 @@ impl<'a> PackedPanel<'a> {
     }
 
     /// Writes the panel's lines to `out`.
-    pub fn unpack(self, out: &mut [Line]) {
+    pub(crate) fn unpack(self, out: &mut [Line]) {
         InstructionSet::best().unpack(self, out);
     }
 
     /// Returns the dot products of the panel's vectors with each of `C` consecutive rows, without
     /// unpacking the panel to memory.
-    pub fn products<const C: usize>(self, rows: &[i16]) -> [[i32; LANES]; C] {
+    pub(crate) fn products<const C: usize>(self, rows: &[i16]) -> [[i32; LANES]; C] {
         InstructionSet::best().packed_products(self, rows.as_chunks().0)
     }
 }

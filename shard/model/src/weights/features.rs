@@ -7,7 +7,7 @@ use obelysk_protocol::circuit::descriptor::{
 
 /// The matrices of a layer, packed or not, whose number has been checked.
 #[derive(Clone)]
-pub(crate) struct LayerMatrices<'a, M> {
+pub struct LayerMatrices<'a, M> {
     /// `q`, `k`, `v` and `o`, if the layer has attention.
     attention: &'a [M],
     /// `gate`, any `up`, and `down`, if it has a feed-forward block.
@@ -17,6 +17,7 @@ pub(crate) struct LayerMatrices<'a, M> {
 }
 
 impl<'a, M> LayerMatrices<'a, M> {
+    /// Splits the matrices of `layer` by their roles.
     pub fn new(model: &Int16Model, layer: &Int16Layer, matrices: &'a [M]) -> Self {
         let (attention, rest) =
             matrices.split_at(usize::from(layer.has_attention()) * int16_slot::GATE);
@@ -35,10 +36,12 @@ impl<'a, M> LayerMatrices<'a, M> {
         }
     }
 
+    /// Returns the projections to queries, keys and values.
     pub fn qkv(&self) -> [&'a M; 3] {
         int16_slot::QKV.map(|slot| &self.attention[slot])
     }
 
+    /// Returns attention's output projection.
     pub fn o(&self) -> &'a M {
         &self.attention[int16_slot::O]
     }
@@ -48,14 +51,17 @@ impl<'a, M> LayerMatrices<'a, M> {
         &self.feed_forward[..self.feed_forward.len() - 1]
     }
 
+    /// Returns the first projection of the feed-forward block.
     pub fn gate(&self) -> &'a M {
         &self.gate_and_up()[0]
     }
 
+    /// Returns the second projection of a gated block.
     pub fn up(&self) -> &'a M {
         &self.gate_and_up()[1]
     }
 
+    /// Returns the feed-forward block's output projection.
     pub fn down(&self) -> &'a M {
         &self.feed_forward[self.feed_forward.len() - 1]
     }

@@ -6,7 +6,7 @@ mod spellings;
 use crate::decoder_import::{edit_json, import_and_build, rewrite_tensors};
 use obelysk_model::graph::decoder_forward::{Stage, forward};
 use obelysk_model::import::{ImportError, decoder_architectures, omits_vision_tower};
-use obelysk_model::tiny::Variant;
+use obelysk_test_models::tiny::Variant;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::path::Path;

@@ -15,7 +15,7 @@ use obelysk_model::graph::decoder_forward;
 use obelysk_model::import::{TextTokenizer, dequantised_from, end_tokens, import_model};
 use obelysk_model::quantise::QuantiseOptions;
 use obelysk_model::steps::{Plan, Steps};
-use obelysk_model::tiny::{ALL, Family, Options, Rope};
+use obelysk_test_models::tiny::{ALL, Family, Options, Rope};
 use std::io::Cursor;
 use std::path::Path;
 use writer::{Gguf, text, texts};

@@ -10,7 +10,7 @@ use candle_core::Tensor;
 use candle_core::quantized::GgmlDType;
 use candle_core::quantized::gguf_file::Value::{F32, U32};
 use obelysk_model::import::import_model;
-use obelysk_model::tiny::{Family, Options, Variant};
+use obelysk_test_models::tiny::{Family, Options, Variant};
 use serde_json::json;
 use std::path::Path;
 

@@ -5,7 +5,7 @@ use candle_core::quantized::gguf_file::{self, Value};
 use candle_core::quantized::{GgmlDType, QTensor};
 use candle_core::{DType, Device, Tensor};
 use obelysk_model::import::{DecoderSpec, ModelConfig, import_model};
-use obelysk_model::tiny::{self, Family, Options, Rope};
+use obelysk_test_models::tiny::{self, Family, Options, Rope};
 use std::collections::BTreeMap;
 use std::path::Path;
 

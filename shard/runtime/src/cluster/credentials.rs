@@ -57,7 +57,7 @@ impl Client {
     }
 
     /// Returns the client as its file has it now, after any renewal or replacement.
-    pub fn reread(&self, address: &CoordinatorAddress) -> Option<Self> {
+    pub(crate) fn reread(&self, address: &CoordinatorAddress) -> Option<Self> {
         let file = self.file.as_ref()?;
         let credential = Credential::reread(file, address.fingerprint)?;
         Some(Self::of_file(&credential, file))

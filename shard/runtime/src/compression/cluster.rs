@@ -22,7 +22,7 @@ pub(super) struct Cluster<'a> {
 
 impl<'a> Cluster<'a> {
     /// Returns the cluster that the options name, if they name one.
-    pub fn of(
+    pub(crate) fn of(
         host: &'a dyn Host,
         home: Option<&HomeFolder>,
         options: &CompressOptions,
@@ -67,12 +67,12 @@ impl<'a> Cluster<'a> {
     }
 
     /// Opens or joins a job, and returns once it is durable.
-    pub fn detach(&self, spec: Vec<u8>) -> Result<Accepted, Error> {
+    pub(crate) fn detach(&self, spec: Vec<u8>) -> Result<Accepted, Error> {
         Ok(self.open(spec, true)?.1)
     }
 
     /// Opens or joins a job, and returns its result, which the caller must verify.
-    pub fn run(&self, label: &'static str, spec: Vec<u8>) -> Result<Vec<u8>, Error> {
+    pub(crate) fn run(&self, label: &'static str, spec: Vec<u8>) -> Result<Vec<u8>, Error> {
         let (mut session, accepted) = self.open(spec, false)?;
         session.watch_for_interruption();
         let job = accepted.job.to_string();

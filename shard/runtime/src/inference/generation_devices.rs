@@ -129,7 +129,7 @@ impl GenerationDevices {
 
     /// Returns the GPU memory for weights that no generator has taken.
     #[must_use]
-    pub fn free_weight_bytes(&self) -> usize {
+    pub(crate) fn free_weight_bytes(&self) -> usize {
         let free = self.gpus.iter().map(GenerationGpu::free_weight_bytes);
         free.fold(0, usize::saturating_add)
     }

@@ -54,12 +54,6 @@ fn storage(model: &Registered, folder: &Path) -> Storage {
     Storage::MemoryAndDisk
 }
 
-/// Returns an empty cache that stays in memory.
-#[must_use]
-pub fn product_cache() -> Arc<ProductCache> {
-    Arc::new(ProductCache::private(store(), Storage::Memory))
-}
-
 /// Returns an empty cache for one inference of the model in `folder`, if that is an int16 decoder.
 #[must_use]
 pub fn for_inference(model: &Registered, folder: &Path) -> Option<Arc<ProductCache>> {

@@ -32,7 +32,7 @@ fn nonce(offset: u64) -> Nonce {
 }
 
 impl EncryptedDisk {
-    pub fn new(folder: &Path) -> Self {
+    pub(crate) fn new(folder: &Path) -> Self {
         Self(folder.to_owned())
     }
 

@@ -75,7 +75,7 @@ impl Listing {
 
     /// Returns whether the manifest's format lists every auxiliary file of the model, in which case
     /// the model's folder must contain all of them.
-    pub fn lists_all_files(&self) -> bool {
+    pub(crate) fn lists_all_files(&self) -> bool {
         self.format >= FORMAT
     }
 }
@@ -149,7 +149,7 @@ fn hash_files(folder: &Path, filter: impl Fn(&str) -> bool) -> Result<Vec<FileEn
 
 /// Returns the sorted names of the files in a model's folder, including `1_Pooling/`, that pass
 /// `filter`.
-pub fn file_names(folder: &Path, filter: impl Fn(&str) -> bool) -> Vec<String> {
+pub(crate) fn file_names(folder: &Path, filter: impl Fn(&str) -> bool) -> Vec<String> {
     let mut names = Vec::new();
     for subfolder in ["", "1_Pooling"] {
         let entries = std::fs::read_dir(folder.join(subfolder))

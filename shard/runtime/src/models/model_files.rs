@@ -30,7 +30,7 @@ pub const TOKENIZER_FILE: &str = "tokenizer.json";
 pub(crate) const SENTENCE_FILE: &str = "sentence.json";
 /// Files that generation needs besides the weights and tokenizer. They define the chat template,
 /// special tokens and end-of-sequence tokens.
-pub const GENERATION_FILES: [&str; 4] = obelysk_model::manifest::GENERATION_FILES;
+pub(crate) const GENERATION_FILES: [&str; 4] = obelysk_model::manifest::GENERATION_FILES;
 /// Maximum size of a file. Published tokenizers reach 40 MiB.
 const MAX_BYTES: u64 = 256 << 20;
 /// Advice appended to errors about a missing or invalid file.

@@ -177,7 +177,7 @@ impl ModelFolder {
     ///
     /// # Errors
     /// [`ModelFolderError::Suite`] if it is registered for another suite.
-    pub fn check_suite<S: HashSuite>(&self) -> Result<(), ModelFolderError> {
+    pub(crate) fn check_suite<S: HashSuite>(&self) -> Result<(), ModelFolderError> {
         let found = self.registered.suite();
         if found == S::ID {
             Ok(())

@@ -91,7 +91,7 @@ pub fn fetch_and_register(
 }
 
 /// Refuses a name or options that are wrong whatever the source holds.
-pub fn check_request(
+pub(crate) fn check_request(
     home: &HomeFolder,
     source: &str,
     name: &str,

@@ -1,8 +1,6 @@
 //! Decides when proofs on this machine's CPU cache the weights' codewords on disk. That never changes a
 //! proof's bytes.
 
-pub use crate::inference::products::product_cache;
-
 use crate::host::{Host, format_bytes};
 use crate::machine::DiskBudget;
 use crate::models::model_folder::ModelFolder;

@@ -669,7 +669,8 @@ mod tests {
     fn hidden_states_have_one_length_and_one_encoding() {
         let encoder = obelysk_model::toy::model(1).descriptor;
         let decoder =
-            obelysk_model::toy::decoder(&obelysk_model::toy::DecoderToy::default()).descriptor;
+            obelysk_test_models::toy::decoder(&obelysk_test_models::toy::DecoderToy::default())
+                .descriptor;
         let short = [i32::from(i16::MIN), -1, 0, i32::from(i16::MAX)];
         let long = [-(1 << 23), -1, 0x01_0203, (1 << 23) - 1];
         let bytes = hidden_to_bytes(&encoder, &short);

@@ -299,7 +299,7 @@ fn check_without_source(
             .prefix(".check-")
             .tempdir_in(home.cache())?;
         let roots: Vec<_> = registered
-            .segment_roots()
+            .roots
             .iter()
             .map(|root| root.unwrap_or_default())
             .collect();
@@ -592,7 +592,7 @@ fn check_integer_model(claimed: &Registered, recomputed: &Registered) -> Vec<Che
         "dimensions, scales, biases or tables differ: this is another model, or it was calibrated \
          on other text (calibration.txt)",
     );
-    let segments = claimed.segment_roots().len();
+    let segments = claimed.roots.len();
     // With joint trees, one wrong segment changes the root of all, but only its own digest.
     let commitment = |model: &Registered, segment| {
         let root = model.roots.get(segment).copied().flatten();
@@ -603,7 +603,7 @@ fn check_integer_model(claimed: &Registered, recomputed: &Registered) -> Vec<Che
         .count();
     let weights = Check::equal(
         "weights",
-        claimed.roots == recomputed.roots,
+        claimed.roots == recomputed.roots && claimed.segment_digests == recomputed.segment_digests,
         &format!("the source gives the registered roots of all {segments} segments"),
         &format!("the source gives different roots for {differing} of {segments} segments"),
     );

@@ -106,7 +106,7 @@ impl<'a> Encoder<'a> {
 
     /// Creates an encoder with a GPU of its own, which it uses until the first failure.
     #[must_use]
-    pub fn on_backend<D: Device>(backend: CudaBackend<D>, gpu_only: bool) -> Self {
+    pub(crate) fn on_backend<D: Device>(backend: CudaBackend<D>, gpu_only: bool) -> Self {
         let gpu = DedicatedGpu {
             backend,
             has_failed: AtomicBool::new(false),

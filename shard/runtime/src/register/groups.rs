@@ -69,7 +69,7 @@ impl GroupDigests {
     ///
     /// # Errors
     /// The groups do not fit the model, or two neighbours have identical weights.
-    pub fn insert(
+    pub(crate) fn insert(
         all: &[Self],
         groups: &Groups,
         mut model: Registered,

@@ -177,7 +177,7 @@ impl LayoutRequest {
 
     /// Returns the kind of trees.
     #[must_use]
-    pub const fn trees(&self) -> Trees {
+    pub(crate) const fn trees(&self) -> Trees {
         self.trees
     }
 
@@ -314,6 +314,7 @@ impl Layout {
         let mut model = Registered {
             descriptor: descriptor.clone(),
             roots: (0..segment_count(descriptor)).map(root).collect(),
+            segment_digests: Vec::new(),
             tables: (self.suite == Poseidon252::ID).then_some([1; 32]),
             security: SecurityParams::standard(descriptor.blowup_log()),
             manifest: Digest::default(),

@@ -91,7 +91,7 @@ mod tests {
     use crate::register::purpose::Purpose;
     use crate::register::{Format, RegisterOptions, Suite, Trees};
     use obelysk_model::quantise::QuantiseOptions;
-    use obelysk_model::tiny::{self, Family, Options};
+    use obelysk_test_models::tiny::{self, Family, Options};
 
     #[test]
     fn a_wide_model_is_extended_by_default_where_that_is_supported() {

@@ -27,7 +27,7 @@ const MAX_LOCK_ATTEMPTS: usize = 64;
 
 /// The kinds of saved records.
 #[derive(Clone, Copy, Debug)]
-pub enum RecordKind {
+pub(crate) enum RecordKind {
     /// The calibration activations at the output of a segment.
     CalibrationActivations,
     /// The summary of a segment's calibration scan.
@@ -46,14 +46,14 @@ pub enum RecordKind {
 
 /// A locked folder of saved progress.
 #[derive(Debug)]
-pub struct ProgressFolder {
+pub(crate) struct ProgressFolder {
     path: PathBuf,
     _lock: File,
 }
 
 impl ProgressFolder {
     /// Creates or opens the folder and locks it. Blocks while another process holds the lock.
-    pub fn lock(host: &dyn Host, path: &Path) -> Result<Self, Error> {
+    pub(crate) fn lock(host: &dyn Host, path: &Path) -> Result<Self, Error> {
         let io_error =
             |e: std::io::Error| Error::from(RegistrationError::ProgressFolder(path.to_owned(), e));
         let lock_path = path.join(LOCK_FILE);
@@ -90,7 +90,7 @@ impl ProgressFolder {
     }
 
     /// Returns the folder's path.
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
@@ -112,17 +112,17 @@ impl ProgressFolder {
     }
 
     /// Returns the total size of the folder's files in bytes.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         folder_bytes(&self.path)
     }
 
     /// Returns whether the integer weights of at least one layer have been written.
-    pub fn has_layers(&self) -> bool {
+    pub(crate) fn has_layers(&self) -> bool {
         self.path.join(store::segment_file(1)).is_file()
     }
 
     /// Returns a saved record, if it exists and is intact.
-    pub fn read_record(&self, record: RecordKind, segment: usize) -> Option<Vec<u8>> {
+    pub(crate) fn read_record(&self, record: RecordKind, segment: usize) -> Option<Vec<u8>> {
         std::fs::read(self.record_path(record, segment))
             .ok()
             .filter(|bytes| steps::is_intact(bytes))
@@ -167,7 +167,7 @@ impl ProgressFolder {
 
     /// Places a file of this folder in `dest` without copying it. If the file system supports hard
     /// links, the file also stays here, so that nothing is lost when a later step fails.
-    pub fn export(&self, name: &Path, dest: &Path) -> Result<(), Error> {
+    pub(crate) fn export(&self, name: &Path, dest: &Path) -> Result<(), Error> {
         let from = self.path.join(name);
         let to = dest.join(name);
         let exported = std::fs::hard_link(&from, &to).or_else(|_| std::fs::rename(&from, &to));
@@ -182,7 +182,7 @@ impl ProgressFolder {
     }
 
     /// Removes the folder.
-    pub fn remove(self) {
+    pub(crate) fn remove(self) {
         // The lock file is removed last, so that no other process starts in a folder that is still
         // being emptied.
         let emptied = self

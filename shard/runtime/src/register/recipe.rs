@@ -32,7 +32,7 @@ impl Recipe {
     ///
     /// # Errors
     /// The architecture or its size does not allow these slices.
-    pub fn slice(
+    pub(crate) fn slice(
         self,
         plan: Plan,
         requested: Option<u64>,

@@ -203,6 +203,7 @@ impl Security {
         let mut model = Registered {
             descriptor: descriptor.clone(),
             roots: Vec::new(),
+            segment_digests: Vec::new(),
             tables: None,
             security: defaults,
             manifest: [0; 32],

@@ -22,7 +22,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 /// The output of a streaming run. The segment files remain in the progress folder.
-pub struct StreamingOutput {
+pub(crate) struct StreamingOutput {
     /// Descriptor and fidelity report.
     pub assembled: AssembleOutput,
     /// The bytes of the manifest.
@@ -456,7 +456,7 @@ impl<'a> StreamingDriver<'a> {
 }
 
 /// A quantised model with its first fidelity report, which may be of a sample of the test text.
-pub struct Attempt<'a> {
+pub(crate) struct Attempt<'a> {
     driver: StreamingDriver<'a>,
     finished: FinishedSegments,
     assembled: AssembleOutput,
@@ -464,17 +464,17 @@ pub struct Attempt<'a> {
 
 impl<'a> Attempt<'a> {
     /// Returns the divergence from the float model, in nats.
-    pub fn divergence(&self) -> f64 {
+    pub(crate) fn divergence(&self) -> f64 {
         self.assembled.fidelity.divergence
     }
 
     /// Returns the folder that has the segment files.
-    pub fn folder(&self) -> &'a ProgressFolder {
+    pub(crate) fn folder(&self) -> &'a ProgressFolder {
         self.driver.folder
     }
 
     /// Measures on the full test text unless the sample is conclusive, and writes the manifest.
-    pub fn conclude(self) -> Result<StreamingOutput, Error> {
+    pub(crate) fn conclude(self) -> Result<StreamingOutput, Error> {
         let Self {
             driver,
             finished,
@@ -499,7 +499,7 @@ impl StreamingOutput {
     ///
     /// For hidden weights, the biases are moved from the descriptor into the segments only now,
     /// because the bias matrices depend on all layers.
-    pub fn export(&self, folder: &ProgressFolder, dest: &Path) -> Result<Descriptor, Error> {
+    pub(crate) fn export(&self, folder: &ProgressFolder, dest: &Path) -> Result<Descriptor, Error> {
         let descriptor = self.assembled.descriptor.clone();
         // The embedding and the head are the two segments besides the layers.
         let segments = vec![SegmentWeights::default(); descriptor.layer_count() + 2];

@@ -4,12 +4,12 @@ use obelysk_model::import::TextTokenizer;
 pub use obelysk_text::detokenizer::DecodedText;
 
 /// Decodes token ids with a model's tokenizer, and checks whether the text round-trips.
-pub type Detokenizer = obelysk_text::detokenizer::Detokenizer<TextTokenizer>;
+pub(crate) type Detokenizer = obelysk_text::detokenizer::Detokenizer<TextTokenizer>;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use obelysk_model::tiny::{self, BOS, Family, Options};
+    use obelysk_test_models::tiny::{self, BOS, Family, Options};
     use serde_json::json;
     use std::collections::BTreeMap;
 

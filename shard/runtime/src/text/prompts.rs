@@ -217,7 +217,7 @@ pub fn validate_prompt(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use obelysk_model::tiny::{self, BOS, Family, Options};
+    use obelysk_test_models::tiny::{self, BOS, Family, Options};
     use tempfile::TempDir;
 
     fn tiny_model_folder(family: Family) -> TempDir {

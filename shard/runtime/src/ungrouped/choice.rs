@@ -18,7 +18,7 @@ pub(crate) struct TreeChoice<'a> {
 impl<'a> TreeChoice<'a> {
     /// The options decide first, then the registrations of the name and the source, then the recipe.
     /// Shared trees do not carry over to another suite, whose verifiers may refuse them.
-    pub fn new(
+    pub(crate) fn new(
         options: &RegisterOptions,
         recipe: Recipe,
         named: Option<&'a Registered>,

@@ -46,7 +46,7 @@ struct Factor<'a> {
 
 impl<'a> AffineChunk<'a> {
     /// Describes leaves whose denominators have the coefficients `den` for 1 and each column.
-    pub fn leaves(
+    pub(crate) fn leaves(
         registers: Registers,
         packs: usize,
         mut columns: Vec<Cow<'a, [PackedM31]>>,
@@ -100,7 +100,7 @@ impl<'a> AffineChunk<'a> {
         }
     }
 
-    pub fn input_count(&self) -> usize {
+    pub(crate) fn input_count(&self) -> usize {
         self.den.len() - 1
     }
 
@@ -109,7 +109,7 @@ impl<'a> AffineChunk<'a> {
     }
 
     /// Returns the numerators of leaves.
-    pub fn numerators(&self) -> Cow<'_, [PackedM31]> {
+    pub(crate) fn numerators(&self) -> Cow<'_, [PackedM31]> {
         match self.columns.last() {
             Some(numerators) if !self.has_unit_numerators() => Cow::Borrowed(numerators),
             _ => Cow::Owned(vec![PackedM31::broadcast(signed(1)); self.packs]),
@@ -117,7 +117,7 @@ impl<'a> AffineChunk<'a> {
     }
 
     /// Returns the denominators of leaves.
-    pub fn denominators(&self) -> Vec<PackedQM31> {
+    pub(crate) fn denominators(&self) -> Vec<PackedQM31> {
         let terms = self.den[1..].iter().zip(&self.columns);
         let terms: Vec<_> = terms
             .map(|(&weight, column)| Term::new(weight, column))
@@ -128,7 +128,7 @@ impl<'a> AffineChunk<'a> {
     }
 
     /// Allocates the buffer of [`Self::load`].
-    pub fn buffer(&self, width: usize) -> Vec<PackedM31> {
+    pub(crate) fn buffer(&self, width: usize) -> Vec<PackedM31> {
         // A constant lookup has no inputs, but its buffer is sliced all the same.
         crate::unfilled::vec(width * self.input_count().max(1))
     }
@@ -136,7 +136,7 @@ impl<'a> AffineChunk<'a> {
     /// Loads step `step` of the chunk, with `width` consecutive fractions for each lane. Their
     /// inputs are at [`Self::place`].
     #[inline(always)]
-    pub fn load<U: Unit>(&self, step: usize, width: usize, buffer: &mut [PackedM31<U>]) {
+    pub(crate) fn load<U: Unit>(&self, step: usize, width: usize, buffer: &mut [PackedM31<U>]) {
         let leaves = width << self.level;
         for (i, column) in self.columns.iter().enumerate() {
             let column = &cast_packs::<_, U>(column)[step * leaves..];
@@ -160,7 +160,7 @@ impl<'a> AffineChunk<'a> {
 
     /// Returns where [`Self::load`] puts an input of a fraction.
     #[inline(always)]
-    pub fn place(&self, width: usize, fraction: usize, input: usize) -> usize {
+    pub(crate) fn place(&self, width: usize, fraction: usize, input: usize) -> usize {
         (fraction << self.level)
             + if self.level == 0 {
                 input * width
@@ -217,7 +217,7 @@ impl<'a> AffineChunk<'a> {
     }
 
     /// Returns the summand's factors with the first variables bound. They are valid at `points`.
-    pub fn bound(&self, challenges: &[QM31], batching: Batching, points: &[At]) -> Lines {
+    pub(crate) fn bound(&self, challenges: &[QM31], batching: Batching, points: &[At]) -> Lines {
         let len = (self.packs * N_LANES) >> (LINE_LOG + self.level + challenges.len());
         let odd_num = self.odd_num();
         let batched = odd_num

@@ -43,14 +43,14 @@ fn leaf_packs(lines: &Range<usize>, halvings: usize) -> Range<usize> {
 
 impl LazyLayer {
     /// Returns the number of lines before the constant padding.
-    pub fn line_count(&self) -> usize {
+    pub(crate) fn line_count(&self) -> usize {
         self.leaves
             .pack_count()
             .div_ceil(LEAF_PACKS_PER_LINE << self.level)
     }
 
     /// Divides the layer into chunks. In the two lowest layers, each has one kind of leaves.
-    pub fn chunks(&self) -> Vec<Range<usize>> {
+    pub(crate) fn chunks(&self) -> Vec<Range<usize>> {
         let mut len = CHUNK_LINES.min(1 << (self.leaves.log_len() - self.level - LINE_LOG));
         let mut chunks = Vec::new();
         let mut start = 0;
@@ -84,7 +84,7 @@ impl LazyLayer {
     }
 
     /// Reads lines that are affine, numbered as they are after `rounds` bindings.
-    pub fn affine(&self, lines: &Range<usize>, rounds: usize) -> AffineChunk<'_> {
+    pub(crate) fn affine(&self, lines: &Range<usize>, rounds: usize) -> AffineChunk<'_> {
         self.leaves
             .chunk(leaf_packs(lines, self.level + rounds))
             .at_level(self.level)
@@ -109,7 +109,7 @@ impl LazyLayer {
     }
 
     /// Computes lines of [`Form::Fractions`].
-    pub fn fractions(&self, registers: Registers, lines: Range<usize>) -> Lines {
+    pub(crate) fn fractions(&self, registers: Registers, lines: Range<usize>) -> Lines {
         let mut out = Lines::unfilled(Form::Fractions, lines.len());
         self.write_fractions(registers, self.level, lines, &mut out.packs);
         out
@@ -159,7 +159,7 @@ impl LazyLayer {
     }
 
     /// Computes lines with the first variables bound to `challenges`. They are valid at `points`.
-    pub fn bound(
+    pub(crate) fn bound(
         &self,
         registers: Registers,
         lines: Range<usize>,

@@ -32,7 +32,7 @@ pub(super) struct Batching {
 }
 
 impl Batching {
-    pub fn new(mu: QM31, odd_numerator: QM31) -> Self {
+    pub(crate) fn new(mu: QM31, odd_numerator: QM31) -> Self {
         let inverse = if mu == ZERO { ZERO } else { mu.inverse() };
         Self {
             mu,
@@ -52,7 +52,7 @@ pub(super) enum At {
 }
 
 impl At {
-    pub const ALL: [Self; 3] = [Self::Zero, Self::One, Self::Infinity];
+    pub(crate) const ALL: [Self; 3] = [Self::Zero, Self::One, Self::Infinity];
 }
 
 /// A quadratic polynomial's values, indexed by [`At`].
@@ -84,17 +84,22 @@ pub(super) struct Lines {
 
 impl Lines {
     /// Allocates lines that the caller writes.
-    pub fn unfilled(form: Form, len: usize) -> Self {
+    pub(crate) fn unfilled(form: Form, len: usize) -> Self {
         let packs = crate::unfilled::vec(2 * form.factors() * len);
         Self { form, packs }
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.packs.len() / (2 * self.form.factors())
     }
 
     /// Joins chunks that have a bound variable, and pads them to `len` lines.
-    pub fn concat(registers: Registers, chunks: Vec<Self>, len: usize, batching: Batching) -> Self {
+    pub(crate) fn concat(
+        registers: Registers,
+        chunks: Vec<Self>,
+        len: usize,
+        batching: Batching,
+    ) -> Self {
         let single = chunks.iter().filter(|chunk| chunk.form == Form::OneProduct);
         let form = if single.map(Self::len).sum::<usize>() == len {
             Form::OneProduct
@@ -121,7 +126,7 @@ impl Lines {
     ///
     /// Binding is linear, so `n1 + mu d1` is stored only afterwards, for half as many lines. The
     /// first round therefore writes nothing, and normally reads only the slopes.
-    pub fn round(
+    pub(crate) fn round(
         &mut self,
         registers: Registers,
         r: Option<QM31>,

@@ -21,7 +21,7 @@ pub(crate) struct Monomials<'a> {
 
 impl<'a> Monomials<'a> {
     /// Adds `coefficient` times the product of the factors.
-    pub fn push(&mut self, coefficient: M31, factors: impl IntoIterator<Item = &'a [M31]>) {
+    pub(crate) fn push(&mut self, coefficient: M31, factors: impl IntoIterator<Item = &'a [M31]>) {
         let start = self.factors.len();
         self.factors.extend(factors);
         if self.factors.len() == start {
@@ -32,7 +32,7 @@ impl<'a> Monomials<'a> {
     }
 
     /// Writes the canonical sum of each row.
-    pub fn write(&self, registers: Registers, out: &mut [M31]) {
+    pub(crate) fn write(&self, registers: Registers, out: &mut [M31]) {
         let (steps, rest) = out.as_chunks_mut::<{ PACKS_PER_STEP * N_LANES }>();
         for (row, out) in (steps.as_flattened().len()..).zip(rest) {
             *out = self.row(row);

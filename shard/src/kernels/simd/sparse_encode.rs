@@ -102,7 +102,7 @@ fn input_weights(
 }
 
 impl<'a> SparseEncoder<'a> {
-    pub fn new(
+    pub(crate) fn new(
         registers: Registers,
         tables: &'a TwiddleTables,
         shape: CodeShape,
@@ -135,7 +135,7 @@ impl<'a> SparseEncoder<'a> {
         }
     }
 
-    pub fn buffers(&self) -> Buffers {
+    pub(crate) fn buffers(&self) -> Buffers {
         Buffers {
             strip: aligned_unfilled(2 << MIN_ROW_LOG),
             sums: crate::unfilled::vec(self.wanted.len()),
@@ -144,7 +144,11 @@ impl<'a> SparseEncoder<'a> {
 
     /// Returns one row's symbols at the positions. `read` writes the row's cells that start at the
     /// given column.
-    pub fn symbols(&self, buffers: &mut Buffers, read: &dyn Fn(usize, &mut [M31])) -> Vec<M31> {
+    pub(crate) fn symbols(
+        &self,
+        buffers: &mut Buffers,
+        read: &dyn Fn(usize, &mut [M31]),
+    ) -> Vec<M31> {
         let (strip, scratch) = buffers.strip.split_at_mut(PIECE_PACKS << TOP_LAYERS);
         buffers.sums.fill(Window::zeroed());
         let part = |window: &WantedWindow<'_>| {

@@ -95,13 +95,18 @@ pub(super) struct Batch<'a> {
 
 impl Batch<'_> {
     /// Absorbs the batch into the leaves' hash states, which the first batch initialises.
-    pub fn absorb(&self, registers: Registers, states: &mut [State]) {
+    pub(crate) fn absorb(&self, registers: Registers, states: &mut [State]) {
         let tasks = states.par_chunks_mut(GROUPS_PER_BATCH_TASK).enumerate();
         tasks.for_each(|(task, states)| self.absorb_task(registers, task, states, &mut []));
     }
 
     /// Absorbs the last batch, and writes the digests instead of the states.
-    pub fn finish(&self, registers: Registers, states: &mut [State], digests: &mut [Digest]) {
+    pub(crate) fn finish(
+        &self,
+        registers: Registers,
+        states: &mut [State],
+        digests: &mut [Digest],
+    ) {
         let digests = digests
             .as_chunks_mut()
             .0

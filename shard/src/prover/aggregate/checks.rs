@@ -23,7 +23,7 @@ pub(crate) fn matches_claim(share: &RoundPart, claim: QM31) -> bool {
 /// Returns the value that a segment's claim must have at the joint point `zeta`, given the `values`
 /// of its folded rows there. `delta` holds the batching coefficient of each oracle.
 #[must_use]
-pub fn weighted_values(
+pub(crate) fn weighted_values(
     reduced: &[ReducedOracle],
     delta: &[QM31],
     zeta: &[QM31],

@@ -28,7 +28,7 @@ pub(super) struct FactoredRounds<B: CommitKernels> {
 
 impl<B: CommitKernels> FactoredRounds<B> {
     /// Creates the state before the first round, or returns `None` if a kernel has no low factor.
-    pub fn new(
+    pub(crate) fn new(
         backend: &B,
         residuals: &[Residual],
         folded_rows: &[B::Ext],
@@ -67,7 +67,7 @@ impl<B: CommitKernels> FactoredRounds<B> {
     }
 
     /// Binds the next variable.
-    pub fn bind(&mut self, backend: &B, folded_rows: &[B::Ext], z: QM31) {
+    pub(crate) fn bind(&mut self, backend: &B, folded_rows: &[B::Ext], z: QM31) {
         self.challenges.push(z);
         if self.challenges.len() != self.low_vars {
             return self.stage.bind(backend, &self.stage_rows, z);
@@ -85,12 +85,12 @@ impl<B: CommitKernels> FactoredRounds<B> {
     }
 
     /// Computes the segment's share of the current round polynomial.
-    pub fn share(&self, backend: &B) -> RoundPart {
+    pub(crate) fn share(&self, backend: &B) -> RoundPart {
         self.stage.share(backend, &self.stage_rows)
     }
 
     /// Returns the values of the folded rows at the joint point. All variables must be bound.
-    pub fn values(&self, backend: &B) -> Vec<QM31> {
+    pub(crate) fn values(&self, backend: &B) -> Vec<QM31> {
         self.stage.values(backend)
     }
 }

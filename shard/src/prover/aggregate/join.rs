@@ -269,6 +269,8 @@ impl<S: HashSuite> AggregatorRounds<S> {
     ) -> Result<AggregatorFold<S, B>, AggregateError> {
         check_count(values.len(), self.claims.len(), "values")?;
         check_count(self.polys.len(), self.params.h as usize, "joint rounds")?;
+        // The verifier checks only the sum over all segments. Checking each segment's values
+        // against its own claim names the one that is wrong.
         for (segment, (reduced, values)) in self.oracles.segments.iter().zip(values).enumerate() {
             if reduced.len() != values.len() {
                 return Err(AggregateError::Lengths {
@@ -286,6 +288,7 @@ impl<S: HashSuite> AggregatorRounds<S> {
                 return Err(AggregateError::Values { segment });
             }
         }
+        // θ combines the oracles' words, so it must be drawn after their values are absorbed.
         let values = values.concat();
         self.transcript.absorb_felts(label::VALUES, &values);
         let vars = row_vars(values.len());
@@ -314,6 +317,8 @@ impl<S: HashSuite> AggregatorRounds<S> {
             zeta,
             ..
         } = self;
+        // eq(ζ, ·) is the outer product of the vectors of ζ's halves, so only those two are
+        // computed here, and the backend expands them.
         let (low, high) = zeta.split_at(zeta.len() / 2);
         let eq = backend.outer(&eq_vector(low), &eq_vector(high));
         let deliveries = vec![0; oracles.segments.len()];

@@ -21,7 +21,7 @@ pub(super) struct TraceRows {
 }
 
 impl TraceRows {
-    pub const fn whole(TokenBlocks { log, count }: TokenBlocks) -> Self {
+    pub(crate) const fn whole(TokenBlocks { log, count }: TokenBlocks) -> Self {
         Self {
             log,
             count,
@@ -29,11 +29,11 @@ impl TraceRows {
         }
     }
 
-    pub const fn one_block(log: usize) -> Self {
+    pub(crate) const fn one_block(log: usize) -> Self {
         Self::whole(TokenBlocks { log, count: 1 })
     }
 
-    pub const fn rows(self) -> usize {
+    pub(crate) const fn rows(self) -> usize {
         self.rows_of(self.count - 1).end
     }
 
@@ -45,7 +45,7 @@ impl TraceRows {
         }
     }
 
-    pub const fn rows_of(self, block: usize) -> Range<usize> {
+    pub(crate) const fn rows_of(self, block: usize) -> Range<usize> {
         block << self.log..(block << self.log) + (1 << self.log_of(block))
     }
 }
@@ -70,13 +70,13 @@ pub(super) struct Run {
 
 impl Run {
     #[inline(always)]
-    pub const fn rows(self) -> Range<usize> {
+    pub(crate) const fn rows(self) -> Range<usize> {
         self.first_row..self.first_row + self.len
     }
 
     /// Returns the run's part of an array.
     #[inline(always)]
-    pub fn of<T>(self, values: &[T]) -> &[T] {
+    pub(crate) fn of<T>(self, values: &[T]) -> &[T] {
         let start = self.channel * self.stride + self.first_row;
         // The runs of a block are too far apart for the hardware prefetcher.
         let ahead = start + PREFETCH_CHANNELS * self.stride;

@@ -27,7 +27,7 @@ pub(crate) struct ExpEntries(&'static Entries);
 impl ExpEntries {
     /// Returns `p` and `before` at any distance.
     #[inline(always)]
-    pub fn at(self, distance: u32) -> [u32; 2] {
+    pub(crate) fn at(self, distance: u32) -> [u32; 2] {
         unpack(self.0[distance.min(LAST_ROW) as usize])
     }
 }
@@ -96,7 +96,7 @@ pub(super) struct SoftmaxCounts {
 }
 
 impl SoftmaxCounts {
-    pub fn new(overflow_log: usize) -> Self {
+    pub(crate) fn new(overflow_log: usize) -> Self {
         Self {
             exp: vec![0; LOOKUP_ROWS],
             overflow: vec![0; 1 << overflow_log],
@@ -104,7 +104,7 @@ impl SoftmaxCounts {
         }
     }
 
-    pub fn add(mut self, other: Self) -> Self {
+    pub(crate) fn add(mut self, other: Self) -> Self {
         add_values(&mut self.exp, &other.exp);
         add_values(&mut self.overflow, &other.overflow);
         self.distance_bits |= other.distance_bits;
@@ -119,9 +119,9 @@ impl SoftmaxCounts {
 
 impl SoftmaxTables {
     /// The names of a key's committed columns.
-    pub const COLUMNS: [&str; 4] = ["index", "beyond", "p", "before"];
+    pub(crate) const COLUMNS: [&str; 4] = ["index", "beyond", "p", "before"];
 
-    pub fn new(mass: Mass, is_lean: bool) -> Self {
+    pub(crate) fn new(mass: Mass, is_lean: bool) -> Self {
         Self {
             entries: exp_entries(mass),
             mass,
@@ -131,18 +131,18 @@ impl SoftmaxTables {
     }
 
     /// Returns the same tables for indexed scores.
-    pub const fn indexed(self) -> Self {
+    pub(crate) const fn indexed(self) -> Self {
         Self {
             is_indexed: true,
             ..self
         }
     }
 
-    pub const fn is_indexed(self) -> bool {
+    pub(crate) const fn is_indexed(self) -> bool {
         self.is_indexed
     }
 
-    pub fn has_column(self, name: &str) -> bool {
+    pub(crate) fn has_column(self, name: &str) -> bool {
         if self.is_indexed {
             return name == "index";
         }
@@ -156,7 +156,7 @@ impl SoftmaxTables {
 
     /// Returns the cell of a key at this distance.
     #[inline(always)]
-    pub fn cell(self, distance: i64) -> SoftmaxCell {
+    pub(crate) fn cell(self, distance: i64) -> SoftmaxCell {
         let row = distance as u32 & LAST_ROW | u32::from(distance >> EXP_LOG != 0) << EXP_LOG;
         let [index, beyond, p, before] = self.cells(row, self.entry(row)).map(i64::from);
         SoftmaxCell {

@@ -45,7 +45,7 @@ fn list(out: &Out, state: &Path) -> Result<(), Failure> {
                     "    {} ({node}): {}/{}, {finding}: {}",
                     recorded_charge.name,
                     recorded_charge.kind,
-                    recorded_charge.segment,
+                    recorded_charge.group,
                     recorded_charge.reason
                 ));
                 cases_json.push(serde_json::json!({ "case": folder, "charge": recorded_charge }));
@@ -85,10 +85,10 @@ fn recheck(out: &Out, home: &Home, folder: &Path, model: &str) -> Result<(), Fai
              check a case about one segment with release 0.2.2"
         )));
     }
-    if case.charge.segment as usize >= groups {
+    if case.charge.group as usize >= groups {
         return Err(Failure::input(format!(
             "{model} has no group {}; the case's description does not match its job",
-            case.charge.segment
+            case.charge.group
         )));
     }
     let verdict = case.judge(&checker).ok_or_else(|| {
@@ -107,7 +107,7 @@ fn recheck(out: &Out, home: &Home, folder: &Path, model: &str) -> Result<(), Fai
     out.json(&serde_json::json!({ "holds": is_confirmed, "verdict": text, "charge": case.charge }));
     out.row(format_args!(
         "{} of group {} by {}: {text}",
-        case.charge.kind, case.charge.segment, case.charge.name
+        case.charge.kind, case.charge.group, case.charge.name
     ));
     if is_confirmed {
         Ok(())

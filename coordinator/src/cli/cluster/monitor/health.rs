@@ -410,7 +410,7 @@ pub(super) mod tests {
         let job = |ended_unix_s, reason: &str| JobEntry {
             job: [0xab; 32],
             model: [2; 32],
-            segments: 1,
+            groups: 1,
             state: JobState::Failed as u8,
             submitted_unix_s: 1,
             ended_unix_s,

@@ -215,7 +215,7 @@ async fn print_job(out: &Out, client: &AdminClient, job: &JobEntry) -> Result<()
             kind.name(),
             format_args!(
                 "{done} of {}, {:.2} s CPU time",
-                job.segments,
+                job.groups,
                 core_us as f64 / 1e6
             ),
         );
@@ -252,7 +252,7 @@ fn item_rows(unit: JobUnit, items: &[ItemEntry], accepted: &[&LogEntry]) -> Vec<
         let disputed = if item.disputed { ", disputed" } else { "" };
         rows.push(format!(
             "{:12} {phase}{node}{progress}{tries}{disputed}",
-            work_label(item.kind, item.segment)
+            work_label(item.kind, item.group)
         ));
     }
     for entry in accepted {
@@ -351,7 +351,7 @@ mod tests {
         let mut job = JobEntry {
             job: [1; 32],
             model: [2; 32],
-            segments: 4,
+            groups: 4,
             state: JobState::Done as u8,
             submitted_unix_s: 1,
             ended_unix_s: 3,
@@ -363,7 +363,7 @@ mod tests {
         };
         let items = [WorkKind::Prove, WorkKind::Open].map(|kind| ItemEntry {
             kind: kind.code(),
-            segment: 0,
+            group: 0,
             phase: ItemPhase::Accepted as u8,
             node: 1,
             permille: 0,

@@ -67,14 +67,14 @@ impl AdminClient {
     pub(crate) async fn items(&self, job: &JobEntry) -> Result<Vec<ItemEntry>, Failure> {
         let mut items: Vec<ItemEntry> = Vec::new();
         loop {
-            let segment = items.last().map_or(0, |item| item.segment + 1);
-            if is_finished(job) || segment >= job.segments {
+            let group = items.last().map_or(0, |item| item.group + 1);
+            if is_finished(job) || group >= job.groups {
                 return Ok(items);
             }
             match self
                 .request(Message::JobItemsGet(JobItemsGet {
                     job: job.job,
-                    segment,
+                    group,
                 }))
                 .await?
             {
@@ -113,7 +113,7 @@ impl JobUnit {
             overview.is_some_and(|overview| overview.jobs_with_groups.contains(&Id(job.job)));
         let [_, _, _, opens] = job.accepted;
         let [_, _, prove_us, open_us] = job.core_us;
-        if is_reported || job.segments == 1 || (opens > 0 && prove_us > 0 && open_us == 0) {
+        if is_reported || job.groups == 1 || (opens > 0 && prove_us > 0 && open_us == 0) {
             Self::LayerGroup
         } else {
             Self::Segment
@@ -123,9 +123,9 @@ impl JobUnit {
     /// Formats the size of a job, such as `4 layer groups`.
     pub(crate) fn count(self, job: &JobEntry) -> String {
         match self {
-            Self::LayerGroup if job.segments == 1 => "1 group".to_owned(),
-            Self::LayerGroup => format!("{} layer groups", job.segments),
-            Self::Segment => format!("{} segments", job.segments),
+            Self::LayerGroup if job.groups == 1 => "1 group".to_owned(),
+            Self::LayerGroup => format!("{} layer groups", job.groups),
+            Self::Segment => format!("{} segments", job.groups),
         }
     }
 
@@ -168,10 +168,10 @@ pub(crate) fn node_state(worker: &WorkerEntry) -> &'static str {
     NodeState::from_code(worker.state).map_or("unknown", NodeState::name)
 }
 
-/// Formats a work item as `kind/segment`.
-pub(crate) fn work_label(kind: u8, segment: u32) -> String {
+/// Formats a work item as `kind/group`.
+pub(crate) fn work_label(kind: u8, group: u32) -> String {
     format!(
-        "{}/{segment}",
+        "{}/{group}",
         WorkKind::from_code(kind).map_or("unknown", WorkKind::name)
     )
 }
@@ -180,7 +180,7 @@ pub(crate) fn work_label(kind: u8, segment: u32) -> String {
 pub(crate) fn percent_done(job: &JobEntry) -> u64 {
     let done: u64 = job.accepted.iter().map(|count| u64::from(*count)).sum();
     (100 * done)
-        .checked_div(u64::from(job.segments) * job.accepted.len() as u64)
+        .checked_div(u64::from(job.groups) * job.accepted.len() as u64)
         .unwrap_or(0)
 }
 
@@ -280,7 +280,7 @@ pub(crate) fn status_json(status: &Status) -> Value {
 /// `permille` its progress in thousandths.
 pub(crate) fn worker_json(worker: &WorkerEntry) -> Value {
     let running = worker.busy.then(|| {
-        json!({ "job": crate::cli::common::output::hex(&worker.job), "work": work_label(worker.kind, worker.segment), "epoch": worker.epoch, "permille": worker.permille })
+        json!({ "job": crate::cli::common::output::hex(&worker.job), "work": work_label(worker.kind, worker.group), "epoch": worker.epoch, "permille": worker.permille })
     });
     json!({
         "node": worker.node, "id": crate::cli::common::output::hex(&worker.id), "name": worker.name, "state": node_state(worker), "cores": worker.cores,
@@ -292,7 +292,7 @@ pub(crate) fn worker_json(worker: &WorkerEntry) -> Value {
 pub(crate) fn job_json(job: &JobEntry) -> Value {
     let non_zero = |value: u64| (value > 0).then_some(value);
     json!({
-        "id": crate::cli::common::output::hex(&job.job), "model": crate::cli::common::output::hex(&job.model), "segments": job.segments, "state": wire_state_name(job),
+        "id": crate::cli::common::output::hex(&job.job), "model": crate::cli::common::output::hex(&job.model), "segments": job.groups, "state": wire_state_name(job),
         "submitted_unix_s": non_zero(job.submitted_unix_s), "ended_unix_s": non_zero(job.ended_unix_s), "percent": percent_done(job),
         "accepted": json_object(WorkKind::ALL.map(WorkKind::name), &job.accepted), "core_seconds": core_seconds(&job.core_us),
         "left_s": (job.left_ms != u64::MAX).then_some(job.left_ms as f64 / 1e3),
@@ -321,7 +321,7 @@ pub(crate) fn detailed_job_json(job: &JobEntry, overview: Option<&Overview>) -> 
 /// Converts a work item to JSON.
 pub(crate) fn item_json(item: &ItemEntry) -> Value {
     json!({
-        "work": work_label(item.kind, item.segment), "phase": ItemPhase::from_code(item.phase).map_or("unknown", ItemPhase::name),
+        "work": work_label(item.kind, item.group), "phase": ItemPhase::from_code(item.phase).map_or("unknown", ItemPhase::name),
         "node": (item.node > 0).then_some(item.node), "permille": item.permille, "disputed": item.disputed, "tries": item.tries,
     })
 }

@@ -33,7 +33,7 @@ pub(super) struct Projected {
 
 impl Projected {
     /// Adds the convolution, and returns the query, key or value column of each aligned block.
-    pub fn convolve(
+    pub(crate) fn convolve(
         &mut self,
         builder: &mut Builder,
         layout: &Layout<'_>,

@@ -88,7 +88,7 @@ pub(super) struct HeadGates {
 
 impl HeadGates {
     /// Adds the clock's columns in all aligned blocks.
-    pub fn new(
+    pub(crate) fn new(
         builder: &mut Builder,
         layout: &Layout<'_>,
         set: usize,
@@ -117,7 +117,7 @@ impl HeadGates {
     }
 
     /// Adds the equations of one aligned block.
-    pub fn build(
+    pub(crate) fn build(
         &mut self,
         builder: &mut Builder,
         layout: &Layout<'_>,

@@ -96,7 +96,7 @@ impl BlockMaps {
 }
 
 impl<'a> Layout<'a> {
-    pub fn new(
+    pub(crate) fn new(
         builder: &mut Builder,
         rule: &'a DeltaRule,
         rows: AlignedRows,
@@ -129,7 +129,7 @@ impl<'a> Layout<'a> {
     }
 
     /// Returns whether any state can differ from zero. Otherwise the circuit has none.
-    pub fn has_state(&self) -> bool {
+    pub(crate) fn has_state(&self) -> bool {
         !self.cuts.is_empty() || self.rows.has_successor()
     }
 
@@ -164,13 +164,18 @@ impl<'a> Layout<'a> {
     }
 
     /// Returns the coordinates of rho that name an entry of a state: its key and value channel.
-    pub fn entry(&self) -> Vec<Coord> {
+    pub(crate) fn entry(&self) -> Vec<Coord> {
         let upper = self.above_head(2 * self.rule.dim_log() - self.chunk_log);
         join(&[rho(0, self.chunk_log), upper])
     }
 
     /// Returns the product of two claims within one chunk and head, over `inner` further variables.
-    pub fn product(&self, inner: usize, left: &Factor, right: &Factor) -> (usize, Vec<Factor>) {
+    pub(crate) fn product(
+        &self,
+        inner: usize,
+        left: &Factor,
+        right: &Factor,
+    ) -> (usize, Vec<Factor>) {
         let same = Factor::Eq {
             offset: inner,
             coords: rho(self.chunk_log, self.outer_vars()),
@@ -194,12 +199,12 @@ impl<'a> Layout<'a> {
     }
 
     /// Like [`Self::at_place`], at the row's own place.
-    pub fn row(&self, builder: &mut Builder, column: u32, inner: usize) -> Factor {
+    pub(crate) fn row(&self, builder: &mut Builder, column: u32, inner: usize) -> Factor {
         self.at_place(builder, column, rho(0, self.chunk_log), inner)
     }
 
     /// Claims one `channel` of a column, and sums over the rows of a chunk.
-    pub fn down(&self, builder: &mut Builder, column: u32, channel: &[Coord]) -> Factor {
+    pub(crate) fn down(&self, builder: &mut Builder, column: u32, channel: &[Coord]) -> Factor {
         claim_at(
             builder,
             column,

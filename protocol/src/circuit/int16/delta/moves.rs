@@ -40,7 +40,7 @@ pub(super) struct RowMap(Vec<(usize, Factor)>);
 
 impl RowMap {
     /// Takes each row of `block` to the row that `source` gives. Both are counted over all blocks.
-    pub fn new(
+    pub(crate) fn new(
         builder: &mut Builder,
         block: usize,
         source: impl Fn(usize) -> Option<usize>,
@@ -66,7 +66,7 @@ pub(super) struct RowSource {
 }
 
 impl RowSource {
-    pub fn new(columns: impl IntoIterator<Item = u32>) -> Self {
+    pub(crate) fn new(columns: impl IntoIterator<Item = u32>) -> Self {
         let columns: Vec<u32> = columns.into_iter().collect();
         Self {
             claims: vec![None; columns.len()],
@@ -75,16 +75,16 @@ impl RowSource {
     }
 
     /// Takes the column of one block, for maps that stay within it.
-    pub fn of_block(block: usize, column: u32) -> Self {
+    pub(crate) fn of_block(block: usize, column: u32) -> Self {
         Self::new(std::iter::repeat_n(column, block + 1))
     }
 
-    pub fn column(&self, block: usize) -> u32 {
+    pub(crate) fn column(&self, block: usize) -> u32 {
         self.columns[block]
     }
 
     /// Returns the products whose total has the rows that `map` selects, and 0 in the others.
-    pub fn pick(&mut self, builder: &mut Builder, map: &RowMap) -> Products {
+    pub(crate) fn pick(&mut self, builder: &mut Builder, map: &RowMap) -> Products {
         let rows = builder.circuit().token_log;
         let product = |(block, selection): &(usize, Factor)| {
             let column = self.columns[*block];

@@ -43,7 +43,13 @@ pub(super) struct Keys {
 
 impl Keys {
     /// Adds the products, which all value heads of these key heads share.
-    pub fn new(builder: &mut Builder, layout: &Layout<'_>, name: &str, q: u32, k: u32) -> Self {
+    pub(crate) fn new(
+        builder: &mut Builder,
+        layout: &Layout<'_>,
+        name: &str,
+        q: u32,
+        k: u32,
+    ) -> Self {
         let log_size = layout.pair_vars();
         let dim_log = layout.rule.dim_log();
         let other = layout.at_place(builder, k, layout.above_head(layout.chunk_log), dim_log);
@@ -98,7 +104,7 @@ fn times(
 
 impl<'a> Recurrence<'a> {
     /// Adds the columns that link the blocks: the clocks and the states.
-    pub fn new(
+    pub(crate) fn new(
         builder: &mut Builder,
         layout: &'a Layout<'a>,
         set: usize,
@@ -131,7 +137,7 @@ impl<'a> Recurrence<'a> {
     }
 
     /// Adds one aligned block, whose values are in the column `v`. Returns its normalised output.
-    pub fn build(&mut self, builder: &mut Builder, block: usize, keys: Keys, v: u32) -> u32 {
+    pub(crate) fn build(&mut self, builder: &mut Builder, block: usize, keys: Keys, v: u32) -> u32 {
         let layout = self.layout;
         let name = format!("delta.{}.{block}", self.set);
         let log_size = layout.channel_vars();

@@ -125,7 +125,7 @@ impl AlignedRows {
 
     /// Returns whether any sequence has a second chunk.
     #[must_use]
-    pub fn has_successor(&self) -> bool {
+    pub(crate) fn has_successor(&self) -> bool {
         self.chunks.iter().any(|chunk| chunk.has_successor)
     }
 }

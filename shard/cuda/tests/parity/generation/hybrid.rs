@@ -249,7 +249,7 @@ fn three_chats(model: &IntegerModel, offload: Option<Offload<'_>>) -> (Vec<u32>,
     for (common, length) in [(80, 82), (70, 72), (66, 67)] {
         let id = |row: u32| if row < common { row * row % 19 } else { 20 };
         let prompt: Vec<u32> = (0..length).map(id).collect();
-        let sequence = batch.join_sampled(&prompt, Some(SAMPLING)).unwrap();
+        let sequence = batch.join_with(&prompt, &Some(SAMPLING).into()).unwrap();
         reused.push(batch.reuse_prefix(sequence, [0; 32]));
         for _ in 0..3 {
             tokens.push(batch.try_step(&model.weights).unwrap()[0].id);

@@ -249,7 +249,7 @@ fn batch_results(model: &IntegerModel, offload: Option<Offload<'_>>) -> Vec<u32>
         if step < 4 {
             let prompt: Vec<u32> = (step..=2 * step).collect();
             batch
-                .join_sampled(&prompt, (step % 2 == 1).then_some(SAMPLING))
+                .join_with(&prompt, &(step % 2 == 1).then_some(SAMPLING).into())
                 .unwrap();
         }
         tokens.extend(

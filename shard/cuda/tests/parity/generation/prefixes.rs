@@ -8,6 +8,7 @@ use obelysk_model::IntegerModel;
 use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_model::infer::{BatchGenerator, MIN_CACHED_TOKENS};
 use obelysk_model::toy::{self, Int16Toy};
+use obelysk_protocol::circuit::decoding::Decoding;
 use obelysk_protocol::circuit::lists::{TokenMask, Truncation};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,8 +22,9 @@ pub fn two_turns(model: &IntegerModel, offload: Option<Offload<'_>>) -> (Vec<u32
     let mut text: Vec<u32> = (0..MIN_CACHED_TOKENS as u32).collect();
     let mut reused = Vec::new();
     for _ in 0..2 {
-        let masked = batch.join_sampled(&text, Some(SAMPLING)).unwrap();
-        let truncated = batch.join_truncated(&text, SAMPLING, truncation).unwrap();
+        let masked = batch.join_with(&text, &Some(SAMPLING).into()).unwrap();
+        let decoding = Decoding::from(truncation).with_sampling(Some(SAMPLING));
+        let truncated = batch.join_with(&text, &decoding).unwrap();
         reused.extend([masked, truncated].map(|sequence| batch.reuse_prefix(sequence, [0; 32])));
         for mask in [(3..5).collect(), TokenMask::free(), (0..20).collect()] {
             batch.set_mask(masked, mask).unwrap();

@@ -131,7 +131,7 @@ pub(super) struct DefaultTokens {
 }
 
 impl DefaultTokens {
-    pub const NONE: Self = Self {
+    pub(crate) const NONE: Self = Self {
         bos: None,
         eos: &[],
     };
@@ -140,7 +140,7 @@ impl DefaultTokens {
 impl Family {
     /// Finds the family of a `config.json`. If `architectures` names one, it must match
     /// `model_type`. Otherwise `model_type` alone decides, as in `transformers`.
-    pub fn detect(fields: &mut Fields) -> Result<&'static Self, ImportError> {
+    pub(crate) fn detect(fields: &mut Fields) -> Result<&'static Self, ImportError> {
         let model_type = fields
             .take_string("model_type")?
             .filter(|name| !name.is_empty())

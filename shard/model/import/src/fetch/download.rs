@@ -104,7 +104,7 @@ pub(crate) fn verify_and_move(
 }
 
 /// Returns the current length of a partial file, or 0 if it does not exist.
-pub fn partial_length(partial_path: &Path) -> Result<u64, FetchError> {
+pub(crate) fn partial_length(partial_path: &Path) -> Result<u64, FetchError> {
     match std::fs::metadata(partial_path) {
         Ok(meta) => Ok(meta.len()),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(0),

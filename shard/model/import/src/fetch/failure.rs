@@ -7,7 +7,7 @@ use ureq::http::{HeaderMap, Response};
 
 /// Longest wait before a retry. If the hub demands a longer wait, the request fails and the error
 /// reports the wait. The hub counts requests in windows of 300 s, to which a second is added.
-pub const MAX_WAIT: Duration = Duration::from_secs(301);
+pub(crate) const MAX_WAIT: Duration = Duration::from_secs(301);
 /// The hub's error message for an unknown token, which it sends for public models too.
 const BAD_TOKEN_MESSAGE: &str = "Invalid credentials in Authorization header";
 /// The hub's error message for a model that was taken down.

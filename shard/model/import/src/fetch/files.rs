@@ -20,7 +20,7 @@ pub const DIGESTS_FILE: &str = "obelysk-digests.json";
 /// Maximum size of that record, which has one entry per file.
 const MAX_RECORD_BYTES: u64 = 16 << 20;
 /// Name of the weights file of an unsharded checkpoint.
-pub const SINGLE_WEIGHTS_FILE: &str = "model.safetensors";
+pub(crate) const SINGLE_WEIGHTS_FILE: &str = "model.safetensors";
 /// Files to fetch in addition to the weights.
 pub(crate) const METADATA_FILES: [&str; 15] = [
     CONFIG,
@@ -40,7 +40,7 @@ pub(crate) const METADATA_FILES: [&str; 15] = [
     INDEX,
 ];
 /// Name of the configuration file of a model or of a sentence-transformers module.
-pub const CONFIG: &str = "config.json";
+pub(crate) const CONFIG: &str = "config.json";
 
 /// Size and digests of a file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -28,7 +28,7 @@ const MAX_LIST_BYTES: u64 = 32 << 20;
 const MAX_PAGES: usize = 100;
 /// Maximum number of consecutive requests without progress before an error is returned. The pauses
 /// between them are 1, 2, 4 and 8 s.
-pub const MAX_ATTEMPTS: u32 = 5;
+pub(crate) const MAX_ATTEMPTS: u32 = 5;
 /// Maximum number of redirects: first to a renamed repository, then to the storage server.
 pub const MAX_REDIRECTS: usize = 6;
 /// Connection timeout. It is short because another source may be tried after this one.

@@ -16,7 +16,7 @@ pub struct Snapshot {
 impl Snapshot {
     /// Finds the cached snapshot of a commit, or of the commit that a branch pointed to when it was
     /// last fetched.
-    pub fn find(cache: &Path, repository: &str, revision: &str) -> Option<Self> {
+    pub(crate) fn find(cache: &Path, repository: &str, revision: &str) -> Option<Self> {
         let base = cache.join(format!("models--{}", repository.replace('/', "--")));
         let commit = if is_commit(revision) {
             revision.to_owned()
@@ -39,7 +39,7 @@ impl Snapshot {
     }
 
     /// Returns the SHA-256 that the cache records for a file (the name of its blob).
-    pub fn sha256(&self, name: &str) -> Option<String> {
+    pub(crate) fn sha256(&self, name: &str) -> Option<String> {
         let blob = std::fs::canonicalize(self.folder.join(name)).ok()?;
         let name = blob.file_name()?.to_str()?;
         is_sha256(name).then(|| name.to_owned())

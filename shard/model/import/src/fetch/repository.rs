@@ -100,7 +100,7 @@ fn cached_listing(hub: &Hub, repository: &str, revision: &str) -> Option<Listing
     })
 }
 
-pub fn is_weights(name: &str) -> bool {
+pub(crate) fn is_weights(name: &str) -> bool {
     name.ends_with(".safetensors")
 }
 

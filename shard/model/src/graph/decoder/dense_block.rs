@@ -20,7 +20,7 @@ pub(crate) struct FloatDenseBlock {
 
 impl FloatDenseBlock {
     /// Returns the gains of the norms after the dense block and after the experts.
-    pub fn gains(&self) -> [&[f32]; 2] {
+    pub(crate) fn gains(&self) -> [&[f32]; 2] {
         let dense = self.layer.post_ffn_norm.as_deref().unwrap_or_default();
         [dense, &self.experts_gain]
     }
@@ -40,7 +40,7 @@ pub(super) struct DenseBlockTensors {
 
 impl DenseBlockTensors {
     /// Returns the locations in layer `l`, if the model has such blocks.
-    pub fn locate(config: &DecoderSpec, l: usize) -> Option<Self> {
+    pub(crate) fn locate(config: &DecoderSpec, l: usize) -> Option<Self> {
         let inner = config.extras.dense_block?;
         let width = config.width;
         let tensor = |name: &str, shape: &[usize]| whole_tensor(part_name(l, name), shape);

@@ -55,7 +55,7 @@ pub(super) struct FeedForwardTensors {
 
 impl FeedForwardTensors {
     /// Returns the locations of the block that `part` belongs to. `layer` has those of a dense one.
-    pub fn locate(config: &DecoderSpec, part: &Part, layer: &DecoderLayerTensors) -> Self {
+    pub(crate) fn locate(config: &DecoderSpec, part: &Part, layer: &DecoderLayerTensors) -> Self {
         if let Some(experts) = config.experts().filter(|_| part.block == Block::Experts) {
             return Self::locate_experts(config, part, experts);
         }

@@ -19,12 +19,12 @@ pub(crate) struct StreamScaling {
 }
 
 impl StreamScaling {
-    pub fn factor(self) -> f64 {
+    pub(crate) fn factor(self) -> f64 {
         libm::exp2(self.factor_log)
     }
 
     /// Returns the epsilon of the norms that read the stream.
-    pub fn norm_eps(self, config: &DecoderSpec) -> f64 {
+    pub(crate) fn norm_eps(self, config: &DecoderSpec) -> f64 {
         config.norm_eps * self.factor().powi(2)
     }
 }

@@ -43,7 +43,7 @@ impl BlockValues {
 
     /// Runs layer `l` on the stream `x` up to that sum, and also returns the routes. `observe`
     /// receives the stages of attention.
-    pub fn of_layer(
+    pub(crate) fn of_layer(
         config: &DecoderSpec,
         l: usize,
         weights: &FloatLayer,

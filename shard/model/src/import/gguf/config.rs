@@ -37,7 +37,7 @@ pub(super) enum Architecture {
 }
 
 impl Architecture {
-    pub const ALL: [Self; 10] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Llama,
         Self::Qwen2,
         Self::Qwen3,
@@ -51,7 +51,7 @@ impl Architecture {
     ];
 
     /// Returns the name in GGUF, which for most is also the `model_type` in `transformers`.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Llama => "llama",
             Self::Qwen2 => "qwen2",
@@ -66,7 +66,7 @@ impl Architecture {
         }
     }
 
-    pub fn from_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|known| known.name() == name)
     }
 }
@@ -135,7 +135,7 @@ pub(super) struct Shape {
 }
 
 impl Shape {
-    pub fn read(header: &mut Header) -> Result<Self, ImportError> {
+    pub(crate) fn read(header: &mut Header) -> Result<Self, ImportError> {
         let mut settings = Settings::of(header);
         let width = settings.required_size("embedding_length")?;
         let heads = settings.required_size("attention.head_count")?;

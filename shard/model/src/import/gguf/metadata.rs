@@ -15,23 +15,23 @@ pub(super) struct Metadata {
 }
 
 impl Metadata {
-    pub fn new(path: &Path, values: impl IntoIterator<Item = (String, Value)>) -> Self {
+    pub(crate) fn new(path: &Path, values: impl IntoIterator<Item = (String, Value)>) -> Self {
         Self {
             path: path.to_owned(),
             values: values.into_iter().collect(),
         }
     }
 
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Returns an error whose message is the file's path followed by `problem`.
-    pub fn error(&self, problem: impl Into<String>) -> ImportError {
+    pub(crate) fn error(&self, problem: impl Into<String>) -> ImportError {
         unsupported_file(&self.path, problem)
     }
 
-    pub fn missing(&self, key: &str) -> ImportError {
+    pub(crate) fn missing(&self, key: &str) -> ImportError {
         self.error(format!("lacks `{key}`; convert the model again"))
     }
 
@@ -66,7 +66,7 @@ impl Metadata {
         })
     }
 
-    pub fn integer(&mut self, key: &str) -> Result<Option<usize>, ImportError> {
+    pub(crate) fn integer(&mut self, key: &str) -> Result<Option<usize>, ImportError> {
         self.take(key, "one integer of at least 0", |value| match value {
             Value::U8(n) => Some(n.into()),
             Value::U16(n) => Some(n.into()),
@@ -78,7 +78,7 @@ impl Metadata {
         })
     }
 
-    pub fn number(&mut self, key: &str) -> Result<Option<f64>, ImportError> {
+    pub(crate) fn number(&mut self, key: &str) -> Result<Option<f64>, ImportError> {
         self.take(key, "a finite number", |value| match value {
             Value::F32(x) if x.is_finite() => Some(shortest_decimal(x)),
             Value::F64(x) if x.is_finite() => Some(x),
@@ -86,28 +86,28 @@ impl Metadata {
         })
     }
 
-    pub fn flag(&mut self, key: &str) -> Result<Option<bool>, ImportError> {
+    pub(crate) fn flag(&mut self, key: &str) -> Result<Option<bool>, ImportError> {
         self.take(key, "true or false", |value| match value {
             Value::Bool(flag) => Some(flag),
             _ => None,
         })
     }
 
-    pub fn string(&mut self, key: &str) -> Result<Option<String>, ImportError> {
+    pub(crate) fn string(&mut self, key: &str) -> Result<Option<String>, ImportError> {
         self.take(key, "a string", |value| match value {
             Value::String(text) => Some(text),
             _ => None,
         })
     }
 
-    pub fn strings(&mut self, key: &str) -> Result<Option<Vec<String>>, ImportError> {
+    pub(crate) fn strings(&mut self, key: &str) -> Result<Option<Vec<String>>, ImportError> {
         self.take_array(key, "a list of strings", |array| match array {
             Array::String(list) => Some(list),
             _ => None,
         })
     }
 
-    pub fn integers(&mut self, key: &str) -> Result<Option<Vec<i32>>, ImportError> {
+    pub(crate) fn integers(&mut self, key: &str) -> Result<Option<Vec<i32>>, ImportError> {
         self.take_array(key, "a list of 32-bit integers", |array| match array {
             Array::I32(list) => Some(list),
             Array::U32(list) => list.into_iter().map(|n| n.try_into().ok()).collect(),
@@ -115,7 +115,7 @@ impl Metadata {
         })
     }
 
-    pub fn numbers(&mut self, key: &str) -> Result<Option<Vec<f32>>, ImportError> {
+    pub(crate) fn numbers(&mut self, key: &str) -> Result<Option<Vec<f32>>, ImportError> {
         self.take_array(key, "a list of 32-bit floats", |array| match array {
             Array::F32(list) => Some(list),
             _ => None,

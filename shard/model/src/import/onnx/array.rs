@@ -74,7 +74,7 @@ pub(super) fn reshaped(shape: &[usize], target: &[i64]) -> Option<Vec<usize>> {
 
 impl Array {
     /// Builds an array from a function of each value's index.
-    pub fn from_fn(
+    pub(crate) fn from_fn(
         shape: Vec<usize>,
         is_float: bool,
         mut value: impl FnMut(&[usize]) -> Option<f64>,
@@ -100,7 +100,7 @@ impl Array {
     }
 
     /// Returns a list of sizes as an array.
-    pub fn from_sizes(sizes: &[usize]) -> Self {
+    pub(crate) fn from_sizes(sizes: &[usize]) -> Self {
         Self {
             shape: vec![sizes.len()],
             values: sizes.iter().map(|&size| size as f64).collect(),
@@ -109,7 +109,7 @@ impl Array {
     }
 
     /// Returns the value at `index`, which may index a shape that this one broadcasts to.
-    pub fn at(&self, index: &[usize]) -> Option<f64> {
+    pub(crate) fn at(&self, index: &[usize]) -> Option<f64> {
         let own = &index[index.len().checked_sub(self.shape.len())?..];
         let offset = |offset: usize, (&position, &size): (&usize, &usize)| {
             offset * size + if size == 1 { 0 } else { position }
@@ -119,7 +119,7 @@ impl Array {
     }
 
     /// Returns the same values in another shape.
-    pub fn with_shape(&self, shape: Vec<usize>) -> Option<Self> {
+    pub(crate) fn with_shape(&self, shape: Vec<usize>) -> Option<Self> {
         (small_count(&shape)? == self.values.len()).then(|| Self {
             shape,
             ..self.clone()
@@ -127,7 +127,7 @@ impl Array {
     }
 
     /// Returns the only value.
-    pub fn scalar(&self) -> Option<f64> {
+    pub(crate) fn scalar(&self) -> Option<f64> {
         match *self.values {
             [value] => Some(value),
             _ => None,
@@ -135,12 +135,12 @@ impl Array {
     }
 
     /// Returns the values of a short list of integers, such as a shape or a list of axes.
-    pub fn integers(&self) -> Option<Vec<i64>> {
+    pub(crate) fn integers(&self) -> Option<Vec<i64>> {
         let values = self.values.iter().map(|&value| value as i64);
         (!self.is_float && self.values.len() <= MAX_RANK).then(|| values.collect())
     }
 
-    pub fn is_zero(&self) -> bool {
+    pub(crate) fn is_zero(&self) -> bool {
         self.values.iter().all(|&value| value == 0.0)
     }
 }

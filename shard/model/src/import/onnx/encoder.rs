@@ -43,7 +43,7 @@ pub(super) struct Encoder {
 
 impl Encoder {
     /// Checks that `graph` is a BERT encoder, and returns it.
-    pub fn recognise(graph: &Graph, storage: &Storage) -> Result<Self, Refusal> {
+    pub(crate) fn recognise(graph: &Graph, storage: &Storage) -> Result<Self, Refusal> {
         let trace = |tokens: usize| {
             let (steps, output) = trace::run(graph, storage, tokens)?;
             Self::collect(&steps, output)

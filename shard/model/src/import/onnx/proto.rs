@@ -80,7 +80,7 @@ pub(super) enum Data {
 }
 
 impl Node {
-    pub fn attribute(&self, name: &str) -> Option<&Attribute> {
+    pub(crate) fn attribute(&self, name: &str) -> Option<&Attribute> {
         let found = self.attributes.iter().find(|(key, _)| key == name);
         found.map(|(_, value)| value)
     }
@@ -94,7 +94,7 @@ impl Node {
         }
     }
 
-    pub fn integers(&self, name: &str) -> Option<&[i64]> {
+    pub(crate) fn integers(&self, name: &str) -> Option<&[i64]> {
         match self.attribute(name)? {
             Attribute::Integers(values) => Some(values),
             _ => None,

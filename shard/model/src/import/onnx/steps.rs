@@ -174,7 +174,7 @@ fn scalar(array: &Array) -> Option<f64> {
 }
 
 impl Steps {
-    pub fn new(tokens: usize, opset: u64) -> Self {
+    pub(crate) fn new(tokens: usize, opset: u64) -> Self {
         Self {
             list: Vec::new(),
             tokens,
@@ -182,7 +182,7 @@ impl Steps {
         }
     }
 
-    pub fn get(&self, id: StepId) -> Step {
+    pub(crate) fn get(&self, id: StepId) -> Step {
         self.list[id].0
     }
 
@@ -190,7 +190,7 @@ impl Steps {
         self.list[id].1
     }
 
-    pub fn push(&mut self, step: Step) -> StepId {
+    pub(crate) fn push(&mut self, step: Step) -> StepId {
         let width = match step {
             Step::TokenIds
             | Step::Mean(_)
@@ -221,7 +221,7 @@ impl Steps {
     }
 
     /// Returns the shape that the step has in the graph.
-    pub fn shape(&self, id: StepId) -> Vec<usize> {
+    pub(crate) fn shape(&self, id: StepId) -> Vec<usize> {
         let tokens = self.tokens;
         let width = self.width(id);
         let split = |heads: usize, axes: Axes| {
@@ -244,7 +244,7 @@ impl Steps {
     }
 
     /// Returns the step that `node` takes, or `None` if it does not fit.
-    pub fn apply(&mut self, node: &Node, operands: &[Operand]) -> Option<StepId> {
+    pub(crate) fn apply(&mut self, node: &Node, operands: &[Operand]) -> Option<StepId> {
         use Operand::{Known, Step as Id, Weight as Stored};
         let step = match (node.operator.as_str(), operands) {
             ("Cast", &[Id(x)]) => {

@@ -79,7 +79,7 @@ pub(super) fn resolve_location(model: &Path, location: &str) -> Result<PathBuf, 
 impl Storage {
     /// Opens the files of `graph`. `find` gets the index and the location of each external data
     /// file, in sorted order, and returns its path.
-    pub fn open(
+    pub(crate) fn open(
         model: &Path,
         graph: &Graph,
         find: impl Fn(usize, &str) -> Result<PathBuf, ImportError>,
@@ -114,7 +114,7 @@ impl Storage {
     }
 
     /// Returns the total size of the files.
-    pub fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         self.model.size + self.external.values().map(|data| data.size).sum::<u64>()
     }
 
@@ -135,7 +135,11 @@ impl Storage {
     }
 
     /// Opens a vector or matrix of 32-bit floats.
-    pub fn weight(&self, tensor: &Tensor, layout: Layout) -> Result<FileTensor, ImportError> {
+    pub(crate) fn weight(
+        &self,
+        tensor: &Tensor,
+        layout: Layout,
+    ) -> Result<FileTensor, ImportError> {
         let open = || {
             let (file, start) = self.locate(tensor, size_of::<f32>())?;
             FileTensor::new(file.clone(), start, GgufType::F32, &shape(tensor)?, layout)
@@ -148,7 +152,7 @@ impl Storage {
     }
 
     /// Reads a small tensor. Returns `None` if it is large, incomplete or of an unusual type.
-    pub fn array(&self, tensor: &Tensor) -> Option<Array> {
+    pub(crate) fn array(&self, tensor: &Tensor) -> Option<Array> {
         let shape = shape(tensor)?;
         let count = array::small_count(&shape)?;
         let (value_bytes, decode): (usize, Decoder) = match tensor.data_type {

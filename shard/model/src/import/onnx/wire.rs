@@ -39,7 +39,7 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    pub fn new(file: File) -> Self {
+    pub(crate) fn new(file: File) -> Self {
         Self {
             file: BufReader::new(file),
             position: 0,
@@ -70,7 +70,7 @@ impl Reader {
         Ok(Some(Field { number, value }))
     }
 
-    pub fn string(&mut self, bytes: Range<u64>) -> Result<String, Malformed> {
+    pub(crate) fn string(&mut self, bytes: Range<u64>) -> Result<String, Malformed> {
         let length = bytes.end - bytes.start;
         if length > MAX_STRING_BYTES {
             return Err(format!("a name has {length} bytes"));
@@ -82,7 +82,11 @@ impl Reader {
     }
 
     /// Appends the values of a repeated integer field, which may be packed.
-    pub fn integers(&mut self, value: Payload, list: &mut Vec<i64>) -> Result<(), Malformed> {
+    pub(crate) fn integers(
+        &mut self,
+        value: Payload,
+        list: &mut Vec<i64>,
+    ) -> Result<(), Malformed> {
         match value {
             Payload::Varint(value) => list.push(value.cast_signed()),
             Payload::Bytes(mut packed) => {
@@ -98,7 +102,7 @@ impl Reader {
     }
 
     /// Counts `items` against the limit for the file.
-    pub fn charge(&mut self, items: u64) -> Result<(), Malformed> {
+    pub(crate) fn charge(&mut self, items: u64) -> Result<(), Malformed> {
         let left = self.items_left.checked_sub(items);
         self.items_left = left.ok_or("the graph is too large")?;
         Ok(())

@@ -115,7 +115,7 @@ pub(super) struct Array {
 
 impl Array {
     /// Views a tensor with one value in each word in this shape, which has as many values.
-    pub fn plain(stored: StoredTensor, number: Number, shape: [usize; 3]) -> Self {
+    pub(crate) fn plain(stored: StoredTensor, number: Number, shape: [usize; 3]) -> Self {
         Self {
             stored,
             shape,
@@ -127,7 +127,7 @@ impl Array {
 
     /// Views a tensor of words of 8 or 32 bits. It has as many values as fit them. Returns `None`
     /// unless it is a matrix or a stack of matrices.
-    pub fn packed(stored: StoredTensor, number: Number, order: Order) -> Option<Self> {
+    pub(crate) fn packed(stored: StoredTensor, number: Number, order: Order) -> Option<Self> {
         let word_shape = as_stack(&stored.shape)?;
         let mut shape = word_shape;
         let length = &mut shape[order.axis()];
@@ -142,7 +142,7 @@ impl Array {
     }
 
     /// Returns the array in this shape, if it only lacks the padding of the last words.
-    pub fn trimmed(self, shape: [usize; 3]) -> Option<Self> {
+    pub(crate) fn trimmed(self, shape: [usize; 3]) -> Option<Self> {
         let mut words = shape;
         let length = &mut words[self.order.axis()];
         *length = (length.checked_mul(self.number.bits())?).div_ceil(self.stored.dtype.bitsize());
@@ -150,7 +150,7 @@ impl Array {
     }
 
     /// Decodes a region, which lies within the shape and is not empty.
-    pub fn read(&self, region: &Region) -> Result<Vec<f32>, ImportError> {
+    pub(crate) fn read(&self, region: &Region) -> Result<Vec<f32>, ImportError> {
         let bits = self.number.bits();
         let word_bits = self.stored.dtype.bitsize();
         let is_along_columns = self.order == Order::AlongColumns;

@@ -19,7 +19,7 @@ pub(super) struct Grid {
 impl Grid {
     /// Spreads a tensor with one number in each word over `codes`. Returns `None` if its shape does
     /// not suit them.
-    pub fn new(stored: StoredTensor, number: Number, codes: &Array) -> Option<Self> {
+    pub(crate) fn new(stored: StoredTensor, number: Number, codes: &Array) -> Option<Self> {
         let is_stack = codes.stored.shape.len() == 3;
         let shape = match *stored.shape {
             [] | [1] => [1, 1, 1],
@@ -135,7 +135,7 @@ pub(super) struct ScaledTensor {
 }
 
 impl ScaledTensor {
-    pub fn new(codes: Array, scales: Grid) -> Self {
+    pub(crate) fn new(codes: Array, scales: Grid) -> Self {
         Self {
             shape: codes.shape[3 - codes.stored.shape.len()..].to_vec(),
             codes,
@@ -147,7 +147,7 @@ impl ScaledTensor {
         }
     }
 
-    pub fn transpose(&mut self) {
+    pub(crate) fn transpose(&mut self) {
         let last = self.shape.len() - 1;
         self.shape.swap(last - 1, last);
         self.is_transposed = !self.is_transposed;

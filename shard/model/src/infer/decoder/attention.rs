@@ -22,7 +22,7 @@ pub(super) struct HeadLayout<'d> {
 
 impl<'d> HeadLayout<'d> {
     /// Creates the layout of `heads` heads, each split into parts of `2^part_log` channels.
-    pub fn new(descriptor: &'d Decoder, heads: usize, part_log: usize) -> Self {
+    pub(crate) fn new(descriptor: &'d Decoder, heads: usize, part_log: usize) -> Self {
         Self {
             descriptor,
             heads,
@@ -32,7 +32,7 @@ impl<'d> HeadLayout<'d> {
 
     /// Returns the proof-order index of channel `c` of `head`, where `c` is in the model's original
     /// order.
-    pub fn channel(&self, head: usize, c: usize) -> usize {
+    pub(crate) fn channel(&self, head: usize, c: usize) -> usize {
         let kv_heads = self.descriptor.kv_heads as usize;
         let part = c >> self.part_log;
         let channel_in_part = c & ((1 << self.part_log) - 1);

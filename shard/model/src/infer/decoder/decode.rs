@@ -49,7 +49,8 @@ impl<'d> Session<'d> {
 
     /// Returns the number of tokens fed to a sequence so far, or 0 if the sequence does not exist.
     #[must_use]
-    pub fn length(&self, sequence: usize) -> usize {
+    #[cfg(test)]
+    pub(crate) fn length(&self, sequence: usize) -> usize {
         self.sequences.length(sequence)
     }
 

@@ -1,5 +1,5 @@
 //! Implements the fast forward pass of int8 decoders. It is vectorised along the token axis and
-//! equals `reference` bit for bit. Each function returns a trace: the intermediate values that are
+//! equals the reference bit for bit. Each function returns a trace: the intermediate values that are
 //! proven, which `trace` defines. In them, `u` is a norm's output, `t_hat` is an accumulator after
 //! dropping `e` bits and clipping to 16 bits, and `rho` is the remainder that a right shift drops.
 //! A row is one token, and a limb is one digit of a value that is split into several.

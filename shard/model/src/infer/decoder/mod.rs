@@ -1,8 +1,8 @@
 //! Implements integer inference for int8 decoders: input checks, full forward passes with their
 //! traces (the intermediate values that are proven), and greedy generation.
 //!
-//! `reference` defines the semantics. The fast functions here equal it bit for bit, and so does
-//! [`decode`], which uses a KV cache.
+//! The reference executor in `tests/models` defines the semantics. The fast functions here equal it bit
+//! for bit, and so does [`decode`], which uses a KV cache.
 //!
 //! A row is one token, and `t_pad` is the number of rows padded to a power of two. The value of
 //! channel `c` at row `t` is at index `c * t_pad + t`. Attention channels are in proof order, the
@@ -19,8 +19,7 @@
 mod attention;
 pub mod decode;
 mod forward;
-pub mod reference;
-mod shape;
+pub mod shape;
 mod trace;
 
 use super::{InferError, padded_length};
@@ -108,21 +107,19 @@ type LayerFn = fn(
 type HeadFn = fn(&Decoder, &SegmentWeights, &[i32], &[u32], usize) -> Result<HeadTrace, InferError>;
 
 /// An implementation of the forward pass, with one function for each kind of segment.
-struct Executor {
-    embed: EmbedFn,
-    layer: LayerFn,
-    head: HeadFn,
+pub struct Executor {
+    /// Runs the embedding.
+    pub embed: EmbedFn,
+    /// Runs one layer.
+    pub layer: LayerFn,
+    /// Runs the head.
+    pub head: HeadFn,
 }
 
 const FAST: Executor = Executor {
     embed: forward::embed,
     layer: forward::layer,
     head: forward::head,
-};
-const REFERENCE: Executor = Executor {
-    embed: reference::embed,
-    layer: reference::layer,
-    head: reference::head,
 };
 
 /// Runs all segments with the fast executor and returns their traces.
@@ -133,18 +130,11 @@ pub fn run(model: &IntegerModel, input: &PublicInput) -> Result<DecoderTrace, In
     run_with(&FAST, model, input)
 }
 
-/// Runs all segments with the reference executor and returns their traces.
+/// Like [`run`], with the given executor.
 ///
 /// # Errors
 /// Same as [`run`].
-pub fn run_reference(
-    model: &IntegerModel,
-    input: &PublicInput,
-) -> Result<DecoderTrace, InferError> {
-    run_with(&REFERENCE, model, input)
-}
-
-fn run_with(
+pub fn run_with(
     executor: &Executor,
     model: &IntegerModel,
     input: &PublicInput,

@@ -36,7 +36,7 @@ pub(super) fn check_input(descriptor: &Decoder, input: &PublicInput) -> ShapeRes
 
 /// Checks that there is at least one row, that no row's sequence starts after the row, and that all
 /// positions and token ids are in range.
-pub(super) fn rows(descriptor: &Decoder, rows: &[TokenRow], t_pad: usize) -> ShapeResult {
+pub fn rows(descriptor: &Decoder, rows: &[TokenRow], t_pad: usize) -> ShapeResult {
     if rows.is_empty() {
         return Err(InferError::Empty);
     }
@@ -78,7 +78,7 @@ pub(super) fn check_position(descriptor: &Decoder, position: u32) -> ShapeResult
 }
 
 /// Checks the sizes of the embedding segment.
-pub(super) fn check_embed(descriptor: &Decoder, weights: &SegmentWeights) -> ShapeResult {
+pub fn check_embed(descriptor: &Decoder, weights: &SegmentWeights) -> ShapeResult {
     check_size(
         "embedding limbs",
         usize::from(descriptor.embed.limbs.clamp(1, 2)),
@@ -94,7 +94,7 @@ pub(super) fn check_embed(descriptor: &Decoder, weights: &SegmentWeights) -> Sha
 }
 
 /// Checks the sizes of a layer. `x` must have `t_pad` values per channel.
-pub(super) fn check_layer(
+pub fn check_layer(
     descriptor: &Decoder,
     spec: &DecoderLayer,
     weights: &SegmentWeights,
@@ -151,7 +151,7 @@ pub(super) fn check_layer(
 }
 
 /// Checks the sizes of the head, and that every row in `checked` exists in `x`.
-pub(super) fn check_head(
+pub fn check_head(
     descriptor: &Decoder,
     weights: &SegmentWeights,
     x: &[i32],

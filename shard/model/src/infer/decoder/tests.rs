@@ -2,6 +2,7 @@
 //! executors against the reference.
 
 use super::*;
+use crate::reference::decoder::run_reference;
 use crate::toy::{self, DecoderToy, Prng};
 use obelysk_protocol::circuit::Sequence;
 

@@ -19,7 +19,7 @@ pub(super) struct HeadLayout<'d> {
 
 impl<'d> HeadLayout<'d> {
     /// Creates the layout of `heads` heads, each split into parts of `2^part_log` channels.
-    pub fn new(descriptor: &'d Int16Model, heads: u32, part_log: usize) -> Self {
+    pub(crate) fn new(descriptor: &'d Int16Model, heads: u32, part_log: usize) -> Self {
         Self {
             descriptor,
             heads: heads as usize,
@@ -29,14 +29,14 @@ impl<'d> HeadLayout<'d> {
 
     /// Returns the proof-order index of channel `c` of `head`, where `c` is in the model's original
     /// order.
-    pub fn channel(&self, head: usize, c: usize) -> usize {
+    pub(crate) fn channel(&self, head: usize, c: usize) -> usize {
         self.descriptor
             .order()
             .proof_index(self.part_log, self.heads, head, c)
     }
 
     /// Returns the number of rows in an array of all heads.
-    pub fn row_count(&self, values: &[i16]) -> usize {
+    pub(crate) fn row_count(&self, values: &[i16]) -> usize {
         values.len() / (self.heads * self.descriptor.head_dim as usize)
     }
 

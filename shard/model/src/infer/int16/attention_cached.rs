@@ -32,7 +32,7 @@ pub(super) struct CachedAttention<'a> {
 
 impl CachedAttention<'_> {
     /// Returns the weighted sums of values of every row, with 15 fractional bits.
-    pub fn attend(&self, queries: &[i16]) -> Vec<i32> {
+    pub(crate) fn attend(&self, queries: &[i16]) -> Vec<i32> {
         let scale = ScoreScale::new(self.spec);
         let kv_heads = self.descriptor.kv_heads as usize;
         let group_len = queries.len() / (self.tokens.len() * kv_heads);

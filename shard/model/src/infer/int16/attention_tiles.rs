@@ -64,7 +64,7 @@ type TileQueries<'a> = dyn Fn(usize, Range<usize>) -> Vec<i16> + Sync + 'a;
 
 impl TiledAttention<'_> {
     /// Returns the tiles of one head after another.
-    pub fn attend(&self, queries: &TileQueries<'_>) -> Vec<Tile> {
+    pub(crate) fn attend(&self, queries: &TileQueries<'_>) -> Vec<Tile> {
         let tiles_of = |head: usize| {
             row_chunks(self.visible.len(), QUERIES_PER_TILE).map(move |rows| Tile {
                 head,

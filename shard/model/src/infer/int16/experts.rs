@@ -44,7 +44,7 @@ pub(super) struct Mixture {
 
 impl Mixture {
     /// Routes the `rows` rows of the normalised stream `u`, and runs their experts.
-    pub fn run<M: Sync>(
+    pub(crate) fn run<M: Sync>(
         layer: &Int16Layer,
         experts: Experts,
         matrices: &LayerMatrices<'_, M>,
@@ -93,7 +93,7 @@ impl Mixture {
 
     /// Returns the down projection's accumulators, summed over each row's experts and indexed by
     /// `[channel][limb][row]`.
-    pub fn accumulators(&self) -> Vec<i32> {
+    pub(crate) fn accumulators(&self) -> Vec<i32> {
         let mut sums = vec![0i32; 2 * self.width * self.rows];
         for batch in &self.batches {
             let lines = batch.down.chunks_exact(batch.routes.len());
@@ -107,7 +107,10 @@ impl Mixture {
     }
 
     /// Returns the activations of the rows that `is_wanted` selects.
-    pub fn activations(&self, is_wanted: impl Fn(usize) -> bool) -> impl Iterator<Item = i32> {
+    pub(crate) fn activations(
+        &self,
+        is_wanted: impl Fn(usize) -> bool,
+    ) -> impl Iterator<Item = i32> {
         let wanted = self
             .row_activations()
             .filter(move |&(row, _)| is_wanted(row));

@@ -11,7 +11,6 @@ use obelysk_protocol::circuit::short_block::ShortBlock;
 
 /// Trace of a layer's features. A field is `None` if the layer lacks that feature.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct FeatureTrace {
     /// The norms of the queries and of the keys.
     pub qk_norm: Option<[QkNormTrace; 2]>,
@@ -41,7 +40,6 @@ pub struct FeatureTrace {
 
 /// Trace of the latents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LatentsTrace {
     /// The projection to each part.
     pub parts: [ProjectionTrace; 3],
@@ -51,7 +49,7 @@ pub struct LatentsTrace {
 
 impl LatentsTrace {
     /// Cuts the projection into its parts, and normalises them with `norm`.
-    pub(super) fn new(
+    pub fn new(
         spec: Latents,
         all: &ProjectionTrace,
         norm: fn(&NormSpec, &[i32], usize) -> NormTrace,
@@ -72,14 +70,13 @@ impl LatentsTrace {
     }
 
     /// Returns the input of the queries, keys and values.
-    pub(super) fn output(&self) -> Vec<i16> {
+    pub fn output(&self) -> Vec<i16> {
         [&self.norms[0].u[..], &self.norms[1].u, &self.parts[2].y].concat()
     }
 }
 
 /// One row's choice among groups of experts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct GroupsTrace {
     /// The two best experts of each group, best first.
     pub members: Vec<[usize; 2]>,
@@ -89,7 +86,6 @@ pub struct GroupsTrace {
 
 /// Trace of the norm of the queries or the keys. Channels are in proof order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct QkNormTrace {
     /// The norm of `256 y`. If each head has its own, the per-row values are indexed by
     /// `[head][row]`.
@@ -102,7 +98,6 @@ pub struct QkNormTrace {
 
 /// Trace of the norm of a branch's output.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PostNormTrace {
     /// The branch's projection, added to a stream of zeros.
     pub branch: ResidualAddTrace,
@@ -116,7 +111,6 @@ pub struct PostNormTrace {
 
 /// Trace of a mixture of experts, up to the inputs of its down projection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ExpertsTrace {
     /// The router's accumulators with their biases, for the padded number of experts.
     pub router: Vec<i32>,
@@ -130,7 +124,6 @@ pub struct ExpertsTrace {
 
 /// Trace of one slot, in which every row runs through one expert.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SlotTrace {
     /// The expert of each row.
     pub expert: Vec<u32>,

@@ -34,7 +34,7 @@ pub(super) struct ScoreScale {
 }
 
 impl ScoreScale {
-    pub fn new(layer: &Int16Layer) -> Self {
+    pub(crate) fn new(layer: &Int16Layer) -> Self {
         Self {
             cap: layer.features.score_cap.map(cap_table),
             shift: layer.score_shift,
@@ -44,7 +44,7 @@ impl ScoreScale {
     }
 
     /// Returns the logit of a query head's sink, if the layer has sinks. `head` is in proof order.
-    pub fn sink(&self, head: usize) -> Option<i32> {
+    pub(crate) fn sink(&self, head: usize) -> Option<i32> {
         self.sinks.get(head).copied()
     }
 

@@ -1,5 +1,5 @@
 //! Implements the fast forward pass of int16 decoders. It is vectorised along the token axis and
-//! equals `reference` bit for bit. The returned traces (intermediate values) are defined in
+//! equals the reference bit for bit. The returned traces (intermediate values) are defined in
 //! `trace`. A hidden bias is one that is stored with the secret weights instead of in the public
 //! descriptor. A row is one token, and `u` is a norm's output. A branch (attention or feed-forward)
 //! splits each input of its last projection into two limbs: the low `spec.low` bits and the rest.
@@ -144,7 +144,7 @@ pub(super) fn select_rows(u: &[i16], rows: usize, checked: &[u32], head_rows: us
 }
 
 /// Returns the sampling noise for a checked row's logits, or `None` if the row is greedy.
-pub(super) fn sampling_noise(descriptor: &Int16Model, checked_row: &CheckedRow) -> Option<Noise> {
+pub fn sampling_noise(descriptor: &Int16Model, checked_row: &CheckedRow) -> Option<Noise> {
     checked_row
         .draws?
         .noise(descriptor.head.fraction?, checked_row.position)

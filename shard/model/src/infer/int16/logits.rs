@@ -31,7 +31,7 @@ pub(in crate::infer) enum Choice<'a> {
 impl<'a> Choice<'a> {
     /// Returns the choice of the token that follows the row at `position` of a text, or `None` if
     /// that token is in the prompt.
-    pub fn after(
+    pub(crate) fn after(
         chooser: &'a Chooser,
         position: usize,
         mask: Option<&'a TokenMask>,
@@ -49,14 +49,14 @@ impl<'a> Choice<'a> {
     }
 
     /// Returns the noise of a choice of the largest logit.
-    pub const fn noise(&self) -> Option<Noise> {
+    pub(crate) const fn noise(&self) -> Option<Noise> {
         match self {
             Self::Largest(noise) => *noise,
             Self::Decoded { .. } => None,
         }
     }
 
-    pub const fn needs_logits(&self) -> bool {
+    pub(crate) const fn needs_logits(&self) -> bool {
         matches!(self, Self::Decoded { .. })
     }
 

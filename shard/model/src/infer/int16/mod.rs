@@ -1,9 +1,9 @@
 //! Implements integer inference for int16 decoders: input checks, full forward passes with their
 //! traces (the intermediate values that are proven), and generation.
 //!
-//! `reference` defines the semantics. The fast functions here equal it bit for bit, and so does
-//! [`decode`], which uses a KV cache. Rows are padded to whole [`TokenBlocks`]. Padding rows have a
-//! zero embedding and position 0, and continue the last sequence.
+//! The reference executor in `tests/models` defines the semantics. The fast functions here equal it bit
+//! for bit, and so does [`decode`], which uses a KV cache. Rows are padded to whole [`TokenBlocks`].
+//! Padding rows have a zero embedding and position 0, and continue the last sequence.
 //!
 //! All functions expect a model that passed [`crate::check::check`]. They reject wrong shapes
 //! themselves, but only that check rules out overflow.
@@ -22,12 +22,11 @@ mod layer;
 pub(super) mod logits;
 mod pages;
 mod range;
-pub mod reference;
 mod rope;
 mod routing;
 pub mod score;
 mod scores;
-mod shape;
+pub mod shape;
 mod softmax;
 pub mod stage;
 mod state;
@@ -45,7 +44,7 @@ pub use feature_trace::{
 };
 pub use features::LogitCap;
 pub(crate) use forward::head_accumulators;
-pub use forward::{embed, head, normalised_stream};
+pub use forward::{embed, head, normalised_stream, sampling_noise};
 pub use forward::{embed_text, head_of_text};
 pub use layer::layer_of_link;
 pub use layer::{layer, layer_pass, layer_with_features, layer_without_scores};
@@ -101,21 +100,11 @@ pub fn run(model: &IntegerModel, input: &PublicInput) -> Result<Int16Trace, Infe
     run_with(forward::embed, layer, forward::head, model, input)
 }
 
-/// Runs all segments with the reference executor and returns their traces.
+/// Like [`run`], with the given function for each kind of segment.
 ///
 /// # Errors
-/// Fails if the model is not an int16 decoder, or if the input or the weights do not fit it.
-pub fn run_reference(model: &IntegerModel, input: &PublicInput) -> Result<Int16Trace, InferError> {
-    run_with(
-        reference::embed,
-        reference::layer,
-        reference::head,
-        model,
-        input,
-    )
-}
-
-fn run_with(
+/// Same as [`run`].
+pub fn run_with(
     embed: EmbedFn,
     layer: LayerFn,
     head: HeadFn,

@@ -214,8 +214,9 @@ impl<'a> RangeMonitor<'a> {
 mod tests {
     use super::*;
     use crate::infer::generate_batch;
+    use crate::infer::int16::run;
     use crate::infer::int16::tests::random_input;
-    use crate::infer::int16::{run, run_reference};
+    use crate::reference::int16::run_reference;
     use crate::toy::{self, Int16Toy};
     use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Layer, LayerFeatures};
 

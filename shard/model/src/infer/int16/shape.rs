@@ -15,7 +15,7 @@ type ShapeResult = Result<(), InferError>;
 
 /// Checks that the input's sequences cover exactly its token ids, that each has a prompt and a
 /// completion, and that the input fits in one proof and in the model's context length.
-pub(super) fn check_input(descriptor: &Int16Model, input: &PublicInput) -> ShapeResult {
+pub fn check_input(descriptor: &Int16Model, input: &PublicInput) -> ShapeResult {
     let sequences = &input.sequences;
     if sequences.is_empty() || sequences.iter().any(|s| s.prompt == 0 || s.completion == 0) {
         return Err(InferError::Empty);
@@ -52,7 +52,7 @@ pub(super) fn check_positions(descriptor: &Int16Model, text: Text<'_>) -> ShapeR
 }
 
 /// Checks the sizes of the matrices of segment `index`.
-pub(super) fn check_matrices(
+pub fn check_matrices(
     descriptor: &Int16Model,
     weights: &SegmentWeights,
     index: usize,
@@ -92,7 +92,7 @@ pub(super) fn check_packed(
 }
 
 /// Checks the sizes of a pass and of the state that enters it, and returns its layer.
-pub(super) fn check_pass<'d>(
+pub fn check_pass<'d>(
     descriptor: &'d Int16Model,
     pass: &Pass,
     weights: &SegmentWeights,
@@ -231,7 +231,7 @@ fn check_features(descriptor: &Int16Model, spec: &Int16Layer) -> ShapeResult {
 }
 
 /// Checks the sizes of the head.
-pub(super) fn check_head(
+pub fn check_head(
     descriptor: &Int16Model,
     weights: &SegmentWeights,
     x: &[i32],

@@ -117,7 +117,7 @@ pub(super) struct Softmax<W> {
 
 impl<W: Weight> Softmax<W> {
     /// Starts a new row, and returns its normaliser.
-    pub fn normalise(&mut self, logits: &[i32]) -> i32 {
+    pub(crate) fn normalise(&mut self, logits: &[i32]) -> i32 {
         self.distances.resize(logits.len(), 0);
         let distances = &mut self.distances[..];
         let max = wide!({
@@ -136,7 +136,7 @@ impl<W: Weight> Softmax<W> {
 
     /// Returns the weights of some of the row's logits.
     #[inline(always)]
-    pub fn weights(&self, logits: Range<usize>) -> impl Iterator<Item = W> {
+    pub(crate) fn weights(&self, logits: Range<usize>) -> impl Iterator<Item = W> {
         self.weights_at(self.excess, logits)
     }
 

@@ -286,7 +286,7 @@ impl Stage {
 
     /// Returns whether the stage ends with the head, and so outputs tokens instead of rows.
     #[must_use]
-    pub const fn has_head(&self, descriptor: &Int16Model) -> bool {
+    pub(crate) const fn has_head(&self, descriptor: &Int16Model) -> bool {
         self.segments.end == descriptor.layers.len() + 2
     }
 

@@ -6,6 +6,7 @@ mod features;
 
 use super::*;
 use crate::infer::{InferError, generate_batch, sample_batch};
+use crate::reference::int16::run_reference;
 use crate::toy::{self, Int16Toy, Prng};
 use obelysk_protocol::circuit::descriptor::{Int16Layer, ResidualProjection};
 use obelysk_protocol::circuit::{Sampling, Sequence};

@@ -5,8 +5,8 @@ use crate::infer::BatchGenerator;
 use crate::machine::{CacheMemory, MemoryUse};
 use crate::toy::{self, DecoderToy, Int16Toy, Prng};
 use crate::weights::IntegerModel;
-use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::lists::Truncation;
+use obelysk_protocol::circuit::{Sampling, decoding};
 
 const ALICE: CacheScope = [1; 32];
 const BOB: CacheScope = [2; 32];
@@ -49,10 +49,11 @@ fn answer(
     decoding: Decoding,
 ) -> Answer {
     let truncation = Truncation::new(Some(3), None).unwrap().unwrap();
+    let truncated = decoding::Decoding::from(truncation).with_sampling(Some(SAMPLING));
     let sequence = match decoding {
         Decoding::Greedy => generator.join(prompt),
-        Decoding::Sampled | Decoding::Masked => generator.join_sampled(prompt, Some(SAMPLING)),
-        Decoding::Truncated => generator.join_truncated(prompt, SAMPLING, truncation),
+        Decoding::Sampled | Decoding::Masked => generator.join_with(prompt, &Some(SAMPLING).into()),
+        Decoding::Truncated => generator.join_with(prompt, &truncated),
     }
     .unwrap();
     let cached_tokens = generator.reuse_prefix(sequence, scope);

@@ -27,7 +27,7 @@ pub(super) struct Admissions(VecDeque<Admission>);
 impl Admissions {
     /// Admits all segments of a text, also those that were proved before. Jobs with the same text
     /// share one admission, so that a job which is submitted twice leaves none behind.
-    pub fn admit(&mut self, text: Key) {
+    pub(crate) fn admit(&mut self, text: Key) {
         self.0.retain(|admission| admission.text != text);
         self.0.push_front(Admission {
             text,
@@ -38,7 +38,7 @@ impl Admissions {
     }
 
     /// Ends a text's admission for these segments.
-    pub fn mark_proved(&mut self, text: Key, segments: &Range<usize>) {
+    pub(crate) fn mark_proved(&mut self, text: Key, segments: &Range<usize>) {
         if let Some(admission) = self.0.iter_mut().find(|admission| admission.text == text)
             && !admission.proved.contains(segments)
         {
@@ -49,12 +49,12 @@ impl Admissions {
 
     /// Ends the admissions that are as old as an unused product. Their jobs have probably failed, or
     /// were proved on another node.
-    pub fn expire(&mut self, now: Instant) {
+    pub(crate) fn expire(&mut self, now: Instant) {
         let is_recent = |it: &Admission| now.saturating_duration_since(it.used_at) < RETENTION;
         self.0.retain(is_recent);
     }
 
-    pub fn is_admitted(&self, text: Key, segment: usize) -> bool {
+    pub(crate) fn is_admitted(&self, text: Key, segment: usize) -> bool {
         let has_segment = |segments: &Range<usize>| segments.contains(&segment);
         let mut admissions = self.0.iter();
         admissions.any(|it| it.text == text && !it.proved.iter().any(has_segment))

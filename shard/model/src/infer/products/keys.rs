@@ -82,7 +82,7 @@ fn finish(hasher: &blake3::Hasher) -> Key {
 }
 
 impl KeyMaker {
-    pub fn new(seed: Seed) -> Self {
+    pub(crate) fn new(seed: Seed) -> Self {
         let mut pairs = vec![[0; 8]; PAIRS_PER_CHUNK + PASSES];
         let mut stream = hasher(&seed, Domain::Nh).finalize_xof();
         stream.fill(pairs.as_flattened_mut());
@@ -92,7 +92,7 @@ impl KeyMaker {
         }
     }
 
-    pub const fn seed(&self) -> &Seed {
+    pub(crate) const fn seed(&self) -> &Seed {
         &self.seed
     }
 

@@ -149,14 +149,18 @@ pub(in crate::infer) struct CacheAccess<'a> {
 }
 
 impl<'a> CacheAccess<'a> {
-    pub fn of(source: &'a (impl Source + ?Sized)) -> Self {
+    pub(crate) fn of(source: &'a (impl Source + ?Sized)) -> Self {
         Self {
             cache: source.product_cache(),
             reads: source.repeats_text(),
         }
     }
 
-    pub fn segment(self, segment: usize, matrices: &'a [PackedMatrix]) -> GenerationProducts<'a> {
+    pub(crate) fn segment(
+        self,
+        segment: usize,
+        matrices: &'a [PackedMatrix],
+    ) -> GenerationProducts<'a> {
         let cached = self.cache.map(|cache| CachedSegment {
             cache,
             used_by: Use {
@@ -250,7 +254,7 @@ pub(in crate::infer) struct ProofProducts<'a> {
 }
 
 impl<'a> ProofProducts<'a> {
-    pub fn new(
+    pub(crate) fn new(
         cache: Option<&'a ProductCache>,
         input: &PublicInput,
         segment: usize,
@@ -269,7 +273,7 @@ impl<'a> ProofProducts<'a> {
     }
 
     /// Computes [`accumulate`](super::super::kernel::accumulate). It reads the cache first.
-    pub fn accumulate(&self, matrix: &Matrix, x: &[i16], count: usize) -> Vec<i32> {
+    pub(crate) fn accumulate(&self, matrix: &Matrix, x: &[i16], count: usize) -> Vec<i32> {
         self.product_from(matrix, 0, x, count)
     }
 }

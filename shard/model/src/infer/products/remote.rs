@@ -35,7 +35,7 @@ struct Connection {
 }
 
 impl RemoteCache {
-    pub fn connect(
+    pub(crate) fn connect(
         socket: UnixStream,
         on_close: impl FnOnce() + Send + 'static,
     ) -> io::Result<Self> {
@@ -57,7 +57,7 @@ impl RemoteCache {
         })
     }
 
-    pub fn get(&self, used_by: Use, keys: &[Key]) -> Vec<Option<Sums>> {
+    pub(crate) fn get(&self, used_by: Use, keys: &[Key]) -> Vec<Option<Sums>> {
         let request = || {
             let mut connection = lock(&self.connection);
             let out = &mut connection.requests;
@@ -71,7 +71,7 @@ impl RemoteCache {
         request().unwrap_or_else(|| vec![None; keys.len()])
     }
 
-    pub fn put(&self, used_by: Use, products: &[Product]) {
+    pub(crate) fn put(&self, used_by: Use, products: &[Product]) {
         let request = || {
             let out = &mut lock(&self.connection).requests;
             write_header(out, PUT, used_by.text, [used_by.segment, products.len()])?;

@@ -75,7 +75,7 @@ pub(super) struct Spilled {
 }
 
 impl Spilled {
-    pub fn read(&self) -> io::Result<Sums> {
+    pub(crate) fn read(&self) -> io::Result<Sums> {
         let mut sums = vec![[0; 4]; self.outputs + TAG_BYTES / 4];
         self.file.file.read(self.offset, sums.as_flattened_mut())?;
         sums.truncate(self.outputs);
@@ -105,7 +105,7 @@ pub(super) struct Spill {
 }
 
 impl Spill {
-    pub fn new(disk: Box<dyn SpillDisk>, budget: DiskBudget) -> Self {
+    pub(crate) fn new(disk: Box<dyn SpillDisk>, budget: DiskBudget) -> Self {
         Self {
             disk,
             budget,
@@ -119,29 +119,29 @@ impl Spill {
     }
 
     /// Puts later files on another disk.
-    pub fn move_to(&mut self, disk: Box<dyn SpillDisk>, budget: DiskBudget) {
+    pub(crate) fn move_to(&mut self, disk: Box<dyn SpillDisk>, budget: DiskBudget) {
         self.disk = disk;
         self.budget = budget;
     }
 
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         let files = self.files.iter().filter_map(Weak::upgrade);
         files.map(|file| file.bytes()).sum()
     }
 
     /// Stops writes for a while: all, or only those that evict no codewords.
-    pub fn pause(&mut self, is_total: bool) {
+    pub(crate) fn pause(&mut self, is_total: bool) {
         self.paused_at = Some(Instant::now());
         self.is_pause_total = is_total;
     }
 
-    pub fn is_paused(&self, evicts_codewords: bool) -> bool {
+    pub(crate) fn is_paused(&self, evicts_codewords: bool) -> bool {
         (self.is_pause_total || !evicts_codewords)
             && self.paused_at.is_some_and(|at| at.elapsed() < RETRY_PAUSE)
     }
 
     /// Writes products, and returns their locations.
-    pub fn append(
+    pub(crate) fn append(
         &mut self,
         products: &[Product],
         evicts_codewords: bool,

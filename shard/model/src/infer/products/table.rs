@@ -56,7 +56,7 @@ pub(super) struct Record {
 }
 
 impl Record {
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         match &self.value {
             Value::InMemory(sums) => ENTRY_BYTES + size_of_val(&sums[..]),
             Value::OnDisk(_) => ENTRY_BYTES,
@@ -68,7 +68,7 @@ impl Record {
     }
 
     /// Returns the product if it is in memory.
-    pub fn product(&self) -> Option<Product> {
+    pub(crate) fn product(&self) -> Option<Product> {
         match &self.value {
             Value::InMemory(sums) => Some(Product {
                 key: self.key,
@@ -79,7 +79,7 @@ impl Record {
     }
 
     /// Returns whether no proof is likely to need the product soon.
-    pub fn is_stale(&self, rank: Rank, now: Instant) -> bool {
+    pub(crate) fn is_stale(&self, rank: Rank, now: Instant) -> bool {
         !rank.is_needed || now.duration_since(self.used_at) > IDLE_TIME
     }
 }
@@ -138,26 +138,26 @@ pub(super) struct Table {
 }
 
 impl Table {
-    pub const fn memory_bytes(&self) -> usize {
+    pub(crate) const fn memory_bytes(&self) -> usize {
         self.memory_bytes
     }
 
-    pub const fn in_memory(&self) -> &BTreeMap<Rank, Record> {
+    pub(crate) const fn in_memory(&self) -> &BTreeMap<Rank, Record> {
         &self.in_memory
     }
 
-    pub const fn on_disk(&self) -> &BTreeMap<Rank, Record> {
+    pub(crate) const fn on_disk(&self) -> &BTreeMap<Rank, Record> {
         &self.on_disk
     }
 
     /// Adds a record as the most recently used of its kind, and replaces one with the same key.
-    pub fn push(&mut self, record: Record, is_needed: bool) {
+    pub(crate) fn push(&mut self, record: Record, is_needed: bool) {
         self.clock += 1;
         let tick = self.clock;
         self.insert(Rank { is_needed, tick }, record);
     }
 
-    pub fn insert(&mut self, rank: Rank, record: Record) {
+    pub(crate) fn insert(&mut self, rank: Rank, record: Record) {
         if let Some(replaced) = self.ranks.insert(record.key, rank) {
             self.unlist(replaced);
         }
@@ -182,7 +182,7 @@ impl Table {
         Some(record)
     }
 
-    pub fn remove(&mut self, rank: Rank) -> Option<Record> {
+    pub(crate) fn remove(&mut self, rank: Rank) -> Option<Record> {
         let record = self.unlist(rank)?;
         self.ranks.remove(&record.key);
         Some(record)
@@ -193,7 +193,7 @@ impl Table {
     }
 
     /// Returns a product, and marks it as needed and as the most recently used.
-    pub fn touch(&mut self, key: Key, used_by: Use, now: Instant) -> Option<Value> {
+    pub(crate) fn touch(&mut self, key: Key, used_by: Use, now: Instant) -> Option<Value> {
         self.clock += 1;
         let rank = Rank {
             is_needed: true,
@@ -209,7 +209,7 @@ impl Table {
     }
 
     /// Removes and returns the selected records. It visits all.
-    pub fn extract(&mut self, is_selected: impl Fn(Rank, &Record) -> bool) -> Vec<Record> {
+    pub(crate) fn extract(&mut self, is_selected: impl Fn(Rank, &Record) -> bool) -> Vec<Record> {
         let ranks: Vec<Rank> = (self.in_memory.iter().chain(&self.on_disk))
             .filter(|(rank, record)| is_selected(**rank, record))
             .map(|(rank, _)| *rank)

@@ -84,7 +84,7 @@ struct Balance {
 }
 
 impl LayerQuantiser<'_> {
-    pub fn build(&mut self) -> Result<(DecoderLayer, SegmentWeights), QuantiseError> {
+    pub(crate) fn build(&mut self) -> Result<(DecoderLayer, SegmentWeights), QuantiseError> {
         let descriptor = self.descriptor;
         let float_layer = self.float_layer;
         let width = descriptor.width as usize;

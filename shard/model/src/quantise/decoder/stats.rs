@@ -38,7 +38,7 @@ const RANGE_STAGES: [Stage; 9] = [
 impl LayerStats {
     /// Runs one float layer on every sequence's residual stream (`width x tokens`), updating it in
     /// place, and returns the statistics.
-    pub fn collect(
+    pub(crate) fn collect(
         config: &DecoderSpec,
         layer_index: usize,
         weights: &FloatLayer,
@@ -89,7 +89,7 @@ impl LayerStats {
     }
 
     /// Returns the per-channel ranges of a stage.
-    pub fn ranges(&self, stage: Stage) -> Ranges {
+    pub(crate) fn ranges(&self, stage: Stage) -> Ranges {
         self.ranges.get(&stage).cloned().unwrap_or_default()
     }
 

@@ -19,7 +19,7 @@ pub(super) struct ActivationCurve {
 
 impl ActivationCurve {
     /// Evaluates the activation at input steps of `unit`, limiting its magnitude to `clamp`.
-    pub fn new(config: &DecoderSpec, unit: f64, clamp: f64) -> Self {
+    pub(crate) fn new(config: &DecoderSpec, unit: f64, clamp: f64) -> Self {
         let plain = match config.activation {
             HiddenAct::Gelu => gelu,
             HiddenAct::GeluTanh => gelu_tanh,
@@ -62,7 +62,7 @@ impl ActivationCurve {
     }
 
     /// Rounds the curve to an integer table in which one step has the real value `unit`.
-    pub fn table(&self, unit: f64) -> Vec<i32> {
+    pub(crate) fn table(&self, unit: f64) -> Vec<i32> {
         self.values
             .iter()
             .map(|v| (v / unit).round_ties_even() as i32)

@@ -174,7 +174,7 @@ impl LayerContext<'_> {
     }
 
     /// Returns the float model's constant factor on a score.
-    pub fn score_factor(&self) -> f64 {
+    pub(crate) fn score_factor(&self) -> f64 {
         self.config.rope_amplitude.powi(2) * self.config.attention_scale
     }
 

@@ -29,7 +29,7 @@ struct Block {
 impl BlockFeedback {
     /// Disables feedback, for inputs without calibration data. Each weight is rounded
     /// independently.
-    pub const fn none() -> Self {
+    pub(crate) const fn none() -> Self {
         Self {
             blocks: Vec::new(),
             residual_energy: 0.0,
@@ -38,7 +38,7 @@ impl BlockFeedback {
 
     /// Computes the feedback from the matrix's inputs on the calibration sequences
     /// (`inputs x tokens` each) and a weight for every token. The token weights sum to one.
-    pub fn new(sequences: &[Vec<f32>], token_weights: &[Vec<f64>], damping: f64) -> Self {
+    pub(crate) fn new(sequences: &[Vec<f32>], token_weights: &[Vec<f64>], damping: f64) -> Self {
         let tokens: Vec<usize> = token_weights.iter().map(Vec::len).collect();
         let input_count = sequences
             .iter()
@@ -83,7 +83,7 @@ impl BlockFeedback {
 
     /// Rounds a `rows x inputs` matrix to integers of magnitude at most `max_weight`. `weight`
     /// returns the real weight for a row and a checkpoint input index.
-    pub fn round(
+    pub(crate) fn round(
         &self,
         rows: usize,
         inputs: usize,

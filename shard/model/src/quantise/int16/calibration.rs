@@ -27,7 +27,7 @@ pub(super) struct Observations {
 
 impl Observations {
     /// Runs `layer`, which has the given `index`, on the hidden states that enter it.
-    pub fn new(
+    pub(crate) fn new(
         float: FloatModel<'_>,
         index: usize,
         layer: &FloatLayer,

@@ -34,12 +34,12 @@ struct Samples {
 }
 
 impl ExpertInputs {
-    pub fn new(experts: usize) -> Self {
+    pub(crate) fn new(experts: usize) -> Self {
         Self(vec![Samples::default(); experts])
     }
 
     /// Adds the tokens of one sequence.
-    pub fn add(&mut self, routed: &Routed, token_weights: &[f64]) {
+    pub(crate) fn add(&mut self, routed: &Routed, token_weights: &[f64]) {
         let tokens = token_weights.len();
         let ffn = routed.product.len() / routed.experts.len();
         let slots = routed.product.chunks_exact(ffn * tokens);
@@ -147,7 +147,7 @@ impl LayerContext<'_> {
 
     /// Builds a projection of `outputs` outputs from `parts`, whose rows are those of one expert
     /// after another. A dense block has one part, which is returned as it is.
-    pub fn stack_experts(&self, mut parts: Vec<Matrix>, outputs: usize) -> Matrix {
+    pub(crate) fn stack_experts(&self, mut parts: Vec<Matrix>, outputs: usize) -> Matrix {
         if self.config.experts().is_none() {
             return parts.swap_remove(0);
         }

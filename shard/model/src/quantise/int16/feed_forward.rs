@@ -53,7 +53,7 @@ pub(super) struct SharedTable {
 
 impl SharedTable {
     /// Leaves every choice to the block.
-    pub const NONE: Self = Self {
+    pub(crate) const NONE: Self = Self {
         max_gate_scale: f64::INFINITY,
         clamp: None,
         unit: None,

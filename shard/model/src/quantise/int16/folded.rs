@@ -30,7 +30,7 @@ pub(super) struct FoldedMatrix<'a> {
 
 impl<'a> FoldedMatrix<'a> {
     /// Wraps a checkpoint matrix whose inputs are multiplied by `gain`.
-    pub fn new(weight: &'a [f32], gain: Vec<f64>) -> Self {
+    pub(crate) fn new(weight: &'a [f32], gain: Vec<f64>) -> Self {
         let inputs = gain.len();
         let rows = (0..weight.len() / inputs.max(1)).collect();
         Self {
@@ -43,7 +43,7 @@ impl<'a> FoldedMatrix<'a> {
     }
 
     /// Permutes the rows, so that output `i` is checkpoint row `rows[i]`.
-    pub fn with_rows(self, rows: Vec<usize>) -> Self {
+    pub(crate) fn with_rows(self, rows: Vec<usize>) -> Self {
         Self { rows, ..self }
     }
 
@@ -53,7 +53,7 @@ impl<'a> FoldedMatrix<'a> {
     }
 
     /// Subtracts the mean of all rows from each row, so that the outputs have zero mean.
-    pub fn centred(self) -> Self {
+    pub(crate) fn centred(self) -> Self {
         let inputs = self.gain.len();
         let mut sums = vec![0f64; inputs];
         for row in self.weight.chunks_exact(inputs) {
@@ -73,16 +73,16 @@ impl<'a> FoldedMatrix<'a> {
         }
     }
 
-    pub fn outputs(&self) -> usize {
+    pub(crate) fn outputs(&self) -> usize {
         self.rows.len()
     }
 
-    pub fn inputs(&self) -> usize {
+    pub(crate) fn inputs(&self) -> usize {
         self.columns.len()
     }
 
     /// Returns the weights of output `n`.
-    pub fn row(&self, n: usize) -> impl Iterator<Item = f64> + '_ {
+    pub(crate) fn row(&self, n: usize) -> impl Iterator<Item = f64> + '_ {
         let checkpoint_row = &self.weight[self.rows[n] * self.gain.len()..][..self.gain.len()];
         self.columns
             .iter()
@@ -90,7 +90,7 @@ impl<'a> FoldedMatrix<'a> {
     }
 
     /// Applies `map` to every row in parallel and returns the results.
-    pub fn map_rows<T: Send>(&self, map: impl Fn(&[f64]) -> T + Sync) -> Vec<T> {
+    pub(crate) fn map_rows<T: Send>(&self, map: impl Fn(&[f64]) -> T + Sync) -> Vec<T> {
         let map_row = |row: &mut Vec<f64>, n: usize| {
             row.clear();
             row.extend(self.row(n));
@@ -104,7 +104,7 @@ impl<'a> FoldedMatrix<'a> {
 
     /// Multiplies the matrix by `scale`, rounds it to nearest, and pads it with zeros to `outputs`
     /// rows.
-    pub fn round(&self, name: &str, scale: f64, outputs: usize) -> Matrix {
+    pub(crate) fn round(&self, name: &str, scale: f64, outputs: usize) -> Matrix {
         self.build_matrix(name, outputs, |first, rows| {
             rows.chunks_exact_mut(self.inputs())
                 .zip(first..)

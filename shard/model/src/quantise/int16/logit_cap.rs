@@ -19,7 +19,7 @@ pub(super) struct LogitFormat {
 
 impl LogitFormat {
     /// Returns the finest format for the logits of `head` under a soft cap.
-    pub fn capped(descriptor: &Int16Model, head: &FoldedMatrix<'_>, cap: f64) -> Self {
+    pub(crate) fn capped(descriptor: &Int16Model, head: &FoldedMatrix<'_>, cap: f64) -> Self {
         let fraction = libm::ilogb(f64::from(SoftCap::MAX_CAP) / cap).min(MAX_LOGIT_FRACTION);
         let one = 2f64.powi(fraction);
         let finest = finest_scale(head, &[], CAPPED_LOGIT_BOUND).min(one);

@@ -13,7 +13,11 @@ pub(super) struct NormedProjection<'a> {
 impl<'a> NormedProjection<'a> {
     /// Folds `norm`, a (gain, bias) pair, into a checkpoint matrix of shape `[outputs, width]` and
     /// its optional `bias`.
-    pub fn new(weight: &'a [f32], bias: Option<&[f32]>, norm: (&[f32], Option<&[f32]>)) -> Self {
+    pub(crate) fn new(
+        weight: &'a [f32],
+        bias: Option<&[f32]>,
+        norm: (&[f32], Option<&[f32]>),
+    ) -> Self {
         let unit = norm_unit(norm.0.len());
         let matrix = FoldedMatrix::new(
             weight,
@@ -48,7 +52,7 @@ impl<'a> NormedProjection<'a> {
     }
 
     /// Permutes the outputs, so that output `i` is checkpoint row `order[i]`.
-    pub fn permuted(self, order: &[usize]) -> Self {
+    pub(crate) fn permuted(self, order: &[usize]) -> Self {
         let bias = order
             .iter()
             .filter_map(|&n| self.bias.get(n).copied())

@@ -93,12 +93,12 @@ impl GatedValues {
 
 impl LayerContext<'_> {
     /// Returns whether the layer is a slice with an output gate.
-    pub fn has_output_gate(&self) -> bool {
+    pub(crate) fn has_output_gate(&self) -> bool {
         !self.float_layer.output_gate.is_empty()
     }
 
     /// Returns a matrix that reads the layer's first norm, with the checkpoint's rows in `order`.
-    pub fn reader<'a>(&self, weight: &'a [f32], order: &[usize]) -> FoldedMatrix<'a> {
+    pub(crate) fn reader<'a>(&self, weight: &'a [f32], order: &[usize]) -> FoldedMatrix<'a> {
         let norm = (&self.float_layer.attn_norm[..], None);
         NormedProjection::new(weight, None, norm)
             .permuted(order)

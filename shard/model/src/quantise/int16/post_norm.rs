@@ -28,14 +28,19 @@ pub(super) struct BranchOutput {
 
 impl BranchOutput {
     /// Records one sequence's `values`, if `stage` is the input of a norm after a branch.
-    pub fn observe(outputs: &mut [Self; 2], config: &DecoderSpec, stage: Stage, values: &[f32]) {
+    pub(crate) fn observe(
+        outputs: &mut [Self; 2],
+        config: &DecoderSpec,
+        stage: Stage,
+        values: &[f32],
+    ) {
         if config.post_norms && matches!(stage, Stage::AttnOut | Stage::Down) {
             outputs[usize::from(stage == Stage::Down)].record(config, values);
         }
     }
 
     /// Records one sequence's `values`.
-    pub fn record(&mut self, config: &DecoderSpec, values: &[f32]) {
+    pub(crate) fn record(&mut self, config: &DecoderSpec, values: &[f32]) {
         let (largest, squares) = stream_stats(values, values.len() / config.width, false);
         let mean = |square: &f64| square / config.width as f64 + config.norm_eps;
         self.max_value = self.max_value.max(largest);
@@ -44,7 +49,7 @@ impl BranchOutput {
 
     /// Converts the weights of tokens' errors in the residual stream into those of their errors in
     /// the branch, which a norm magnifies where the branch is small.
-    pub fn token_weights(&self, in_stream: &[Vec<f64>]) -> Vec<Vec<f64>> {
+    pub(crate) fn token_weights(&self, in_stream: &[Vec<f64>]) -> Vec<Vec<f64>> {
         let mut weights = in_stream.to_vec();
         let mut total = 0.0;
         for (weight, square) in weights
@@ -85,7 +90,7 @@ pub(super) struct QuantisedPostNorm {
 
 impl LayerContext<'_> {
     /// Returns the norms after attention and after the feed-forward block, if the layer has them.
-    pub fn post_norms(&self) -> Option<[FloatPostNorm<'_>; 2]> {
+    pub(crate) fn post_norms(&self) -> Option<[FloatPostNorm<'_>; 2]> {
         Some([
             FloatPostNorm {
                 context: self,
@@ -114,7 +119,7 @@ impl FloatPostNorm<'_> {
         })
     }
 
-    pub fn quantise(&self, stream: StreamFormat) -> Option<QuantisedPostNorm> {
+    pub(crate) fn quantise(&self, stream: StreamFormat) -> Option<QuantisedPostNorm> {
         let input = self.input_format(stream)?;
         let shift = gain_shift(self.gains, stream)?;
         let gains: Vec<i32> = rounded_gains(self.gains, stream, shift).collect();

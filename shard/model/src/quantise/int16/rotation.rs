@@ -17,7 +17,7 @@ pub(crate) struct Rotation {
 }
 
 impl Rotation {
-    pub fn new(width: usize) -> Self {
+    pub(crate) fn new(width: usize) -> Self {
         let mut signs = vec![0u8; width];
         blake3::Hasher::new_derive_key("obelysk rotated basis")
             .finalize_xof()

@@ -23,7 +23,7 @@ impl ScoreFormat {
     ///
     /// A soft cap would accept any unit. With a power of two, the table's integer slope is exact
     /// near zero, and the public decay reveals no more than a score shift does.
-    pub fn candidates(config: &DecoderSpec) -> impl Iterator<Item = Self> {
+    pub(crate) fn candidates(config: &DecoderSpec) -> impl Iterator<Item = Self> {
         let shifts = || (1..=MAX_SCORE_SHIFT).rev();
         let unit_of = |shift: u8| 2f64.powi(-SCORE_FRACTION - i32::from(shift));
         shifts().filter_map(move |raw_shift| {

@@ -56,7 +56,7 @@ impl StreamFormatSet {
         )
     }
 
-    pub fn contains(self, stream: StreamFormat) -> bool {
+    pub(crate) fn contains(self, stream: StreamFormat) -> bool {
         StreamFormat::all()
             .position(|other| other == stream)
             .is_some_and(|bit| self.0 >> bit & 1 == 1)
@@ -65,7 +65,7 @@ impl StreamFormatSet {
 
 impl StreamFormat {
     /// Returns all 105 formats, ordered by decreasing fractional bits and then by increasing width.
-    pub fn all() -> impl Iterator<Item = Self> {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
         FRACTIONS.rev().flat_map(|fraction| {
             BITS.map(move |bits| Self {
                 fraction,
@@ -77,7 +77,7 @@ impl StreamFormat {
     /// Returns the formats that can represent `max_stream_value` with headroom, and embedding
     /// entries up to `max_entry` in 16 bits, in the order of [`Self::all`]. A wider format allows
     /// larger branch outputs, but leaves fewer extra bits for the shift `t`.
-    pub fn candidates(
+    pub(crate) fn candidates(
         width: usize,
         max_stream_value: f64,
         max_entry: f64,
@@ -218,7 +218,7 @@ fn candidate_params(
 impl Branch<'_> {
     /// Rounds the weights with error feedback. No row may exceed the bounds that rounding to
     /// nearest guarantees, because [`BranchStats::passes_check`] assumes them.
-    pub fn round(&self, params: &BranchParams) -> Matrix {
+    pub(crate) fn round(&self, params: &BranchParams) -> Matrix {
         let stats = self.stats();
         let rounding_slack = self.matrix.inputs() as f64 / 2.0;
         let bounds = match &self.input_bounds {
@@ -265,7 +265,7 @@ impl Branch<'_> {
         }
     }
 
-    pub fn stats(&self) -> BranchStats {
+    pub(crate) fn stats(&self) -> BranchStats {
         let bounds = match &self.input_bounds {
             InputBounds::FullRange => &[][..],
             InputBounds::PerInput(bounds) | InputBounds::PerBlock(bounds) => bounds,
@@ -370,7 +370,7 @@ impl BranchStats {
 
     /// Returns the parameters with the smallest expected error, or `None` if no choice would pass
     /// the registration check.
-    pub fn choose(
+    pub(crate) fn choose(
         &self,
         stream: StreamFormat,
         encodings: &[InputEncoding],

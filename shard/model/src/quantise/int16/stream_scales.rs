@@ -18,7 +18,7 @@ pub(crate) struct StreamScales {
 
 impl StreamScales {
     /// Returns the scales of any segment, if the whole model uses one format.
-    pub fn uniform(format: StreamFormat) -> Self {
+    pub(crate) fn uniform(format: StreamFormat) -> Self {
         Self {
             format,
             shift: 0,

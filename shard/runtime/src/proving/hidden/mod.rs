@@ -442,16 +442,15 @@ pub fn register_with<E: WeightEncoder>(
     restricted
         .and_then(|()| write_key(&secret, &path))
         .map_err(|source| HiddenError::File { path, source })?;
-    let commit = |mut registered: Registered| {
-        registered.roots = hiding::commit_weights_with::<NodeSuite, E>(
+    let commit = |registered: Registered| {
+        hiding::commit_weights_with::<NodeSuite, E>(
             encoder,
             &registered,
             model,
             &secret,
             dir,
             progress,
-        )?;
-        Ok(registered)
+        )
     };
     let result = hiding::uncommitted_registration(model, groups, security, manifest, &secret)
         .map_err(E::Error::from)
@@ -570,7 +569,7 @@ pub(crate) struct HiddenProver<B> {
 impl<B: Backend> HiddenProver<B> {
     /// Creates a prover for a model that is registered with an epoch. The caller must have checked
     /// its weights.
-    pub fn new(
+    pub(crate) fn new(
         backend: B,
         folder: &ModelFolder,
         model: StoredModel,

@@ -87,7 +87,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Ends the job because of this error.
-    pub fn fail(&mut self, error: &Error) {
+    pub(crate) fn fail(&mut self, error: &Error) {
         self.session.fail(error.to_string());
     }
 

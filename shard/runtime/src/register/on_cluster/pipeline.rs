@@ -547,12 +547,7 @@ impl PlanTasks<'_> {
         std::fs::write(dest.join(FIDELITY_FILE), report)?;
         std::fs::write(dest.join(MANIFEST_FILE), &manifest)?;
         let committer = Committer::new(self.suite, dest, Codewords::Recomputed);
-        let roots: Vec<Digest> = registered
-            .segment_roots()
-            .iter()
-            .flatten()
-            .copied()
-            .collect();
+        let roots: Vec<Digest> = registered.roots.iter().flatten().copied().collect();
         registered.manifest = blake3::hash(&manifest).into();
         registered.tables = committer
             .finish(registered.descriptor.clone(), &roots, registered.manifest)?

@@ -48,7 +48,7 @@ pub fn pin(
 }
 
 /// Checks that a leader could read this source, without asking its server.
-pub fn check_detached(source_arg: &str) -> Result<(), Error> {
+pub(crate) fn check_detached(source_arg: &str) -> Result<(), Error> {
     match source_arg.starts_with("s3://") {
         true => Ok(()),
         false => parse_origin(None, source_arg, false).map(drop),

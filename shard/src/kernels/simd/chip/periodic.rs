@@ -103,13 +103,13 @@ impl PeriodicPart {
         }
     }
 
-    pub fn round(&self, registers: Registers) -> Evals {
+    pub(crate) fn round(&self, registers: Registers) -> Evals {
         let later = &self.point[self.challenges.len()..][1..self.products.unbound_vars];
         self.products.round(registers, &eq(registers, later))
     }
 
     /// Binds the lowest variable. After the last one of `t`, it returns the part that replaces this.
-    pub fn bind(&mut self, registers: Registers, r: QM31) -> Option<Part> {
+    pub(crate) fn bind(&mut self, registers: Registers, r: QM31) -> Option<Part> {
         self.challenges.push(r);
         self.products.bind(registers, r);
         (self.products.unbound_vars == 0).then(|| self.linear_part(registers))

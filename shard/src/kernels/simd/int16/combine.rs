@@ -66,7 +66,7 @@ struct Block<'a> {
 }
 
 impl Combination {
-    pub fn new(coefficients: &[QM31]) -> Self {
+    pub(crate) fn new(coefficients: &[QM31]) -> Self {
         Self(
             coefficients
                 .chunks(BLOCK_ROWS)
@@ -76,13 +76,13 @@ impl Combination {
     }
 
     /// Returns the scratch space of one thread.
-    pub fn scratch() -> RowBlock {
+    pub(crate) fn scratch() -> RowBlock {
         RowBlock::new(BLOCK_ROWS, BLOCK_COLUMNS)
     }
 
     /// Fills `out` with the combination of the rows' runs from `first_run` on. There must be one row
     /// for each coefficient, and a run must consist of whole packs.
-    pub fn apply(
+    pub(crate) fn apply(
         &self,
         scratch: &mut RowBlock,
         rows: &[Runs<'_>],

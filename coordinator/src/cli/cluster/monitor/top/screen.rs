@@ -189,7 +189,7 @@ fn workers(frame: &mut Frame<'_>, area: Rect, workers: &[WorkerEntry]) {
         let (job, task, bar) = if worker.busy {
             (
                 short_id(&worker.job),
-                work_label(worker.kind, worker.segment),
+                work_label(worker.kind, worker.group),
                 progress_bar(worker.permille),
             )
         } else {
@@ -293,13 +293,13 @@ fn job_lines(snapshot: &Snapshot, width: u16) -> Vec<Line<'static>> {
     lines
 }
 
-/// Renders one row per kind of work. A job with more segments than columns wraps onto further rows.
+/// Renders one row per kind of work. A job with more groups than columns wraps onto further rows.
 fn grid(job: &JobEntry, unit: JobUnit, items: &[ItemEntry], width: u16) -> Vec<Line<'static>> {
     let columns = u32::from(width.saturating_sub(LABEL_WIDTH).max(1));
     let mut lines = Vec::new();
-    let mut first_segment = 0;
-    while first_segment < job.segments && !items.is_empty() {
-        let end_segment = job.segments.min(first_segment.saturating_add(columns));
+    let mut first_group = 0;
+    while first_group < job.groups && !items.is_empty() {
+        let end_group = job.groups.min(first_group.saturating_add(columns));
         for kind in WorkKind::ALL
             .into_iter()
             .filter(|kind| unit.shows(kind.name()))
@@ -310,12 +310,12 @@ fn grid(job: &JobEntry, unit: JobUnit, items: &[ItemEntry], width: u16) -> Vec<L
                 w = usize::from(LABEL_WIDTH)
             ))];
             let row = items.iter().filter(|item| {
-                item.kind == kind.code() && (first_segment..end_segment).contains(&item.segment)
+                item.kind == kind.code() && (first_group..end_group).contains(&item.group)
             });
             cells.extend(row.map(cell));
             lines.push(Line::from(cells));
         }
-        first_segment = end_segment;
+        first_group = end_group;
     }
     lines
 }
@@ -381,52 +381,52 @@ mod tests {
             epoch: 1,
             job: [0xab; 32],
             kind: WorkKind::Prove.code(),
-            segment: 1,
+            group: 1,
             permille: 450,
         }
     }
 
-    fn job(segments: u32) -> (JobEntry, Vec<ItemEntry>) {
+    fn job(groups: u32) -> (JobEntry, Vec<ItemEntry>) {
         let entry = JobEntry {
             job: [0xab; 32],
             model: [2; 32],
-            segments,
+            groups,
             state: JobState::Running as u8,
             submitted_unix_s: 1,
             ended_unix_s: 0,
-            accepted: [segments, segments, 1, 0],
+            accepted: [groups, groups, 1, 0],
             core_us: [0; 4],
             left_ms: 95_000,
             proof: BlobRef::of(&[]),
             reason: String::new(),
         };
-        let item = |kind: WorkKind, segment, phase: ItemPhase, permille| ItemEntry {
+        let item = |kind: WorkKind, group, phase: ItemPhase, permille| ItemEntry {
             kind: kind.code(),
-            segment,
+            group,
             phase: phase as u8,
             node: 1,
             permille,
-            disputed: kind == WorkKind::Prove && segment == 3,
+            disputed: kind == WorkKind::Prove && group == 3,
             tries: 0,
         };
-        let items = (0..segments).flat_map(|segment| {
-            let prove = match segment {
+        let items = (0..groups).flat_map(|group| {
+            let prove = match group {
                 0 => (ItemPhase::Accepted, 0),
                 1 => (ItemPhase::Leased, 450),
                 2 => (ItemPhase::Checking, 0),
                 _ => (ItemPhase::Ready, 0),
             };
             [
-                item(WorkKind::Forward, segment, ItemPhase::Accepted, 0),
-                item(WorkKind::Commit, segment, ItemPhase::Accepted, 0),
-                item(WorkKind::Prove, segment, prove.0, prove.1),
-                item(WorkKind::Open, segment, ItemPhase::Blocked, 0),
+                item(WorkKind::Forward, group, ItemPhase::Accepted, 0),
+                item(WorkKind::Commit, group, ItemPhase::Accepted, 0),
+                item(WorkKind::Prove, group, prove.0, prove.1),
+                item(WorkKind::Open, group, ItemPhase::Blocked, 0),
             ]
         });
         (entry, items.collect())
     }
 
-    fn sample_state(segments: u32) -> TopState {
+    fn sample_state(groups: u32) -> TopState {
         let now = Instant::now();
         let snapshot = |taken_at, accepted| Snapshot {
             taken_at,
@@ -436,7 +436,7 @@ mod tests {
                 worker(1, false, NodeState::Quarantined),
                 worker(2, true, NodeState::Here),
             ],
-            jobs: vec![job(segments)],
+            jobs: vec![job(groups)],
             ended_jobs: Vec::new(),
             health: Health::new(
                 &status(accepted),

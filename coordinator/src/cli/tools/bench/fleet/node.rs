@@ -84,16 +84,13 @@ impl Node {
         let gpu_bytes = witness_bytes + self.waiting_witness_bytes.unwrap_or(f64::INFINITY);
         let free_bytes =
             self.host_witness_bytes.unwrap_or(gpu_bytes) - self.witnesses.values().sum::<f64>();
-        let cached_bytes = self
-            .witnesses
-            .entry((job, work.segment))
-            .or_insert_with(|| {
-                // A node that takes over a later item repeats the commitment.
-                if work.kind != WorkKind::Commit {
-                    seconds += costs.commit(unit);
-                }
-                free_bytes.clamp(0.0, witness_bytes)
-            });
+        let cached_bytes = self.witnesses.entry((job, work.group)).or_insert_with(|| {
+            // A node that takes over a later item repeats the commitment.
+            if work.kind != WorkKind::Commit {
+                seconds += costs.commit(unit);
+            }
+            free_bytes.clamp(0.0, witness_bytes)
+        });
         if work.kind == WorkKind::Prove {
             let evicted = 1.0 - std::mem::take(cached_bytes) / witness_bytes;
             seconds += WITNESS_REPEATS * evicted * costs.witness(unit);

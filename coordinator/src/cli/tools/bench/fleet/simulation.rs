@@ -279,7 +279,7 @@ impl Simulation<'_> {
                     job,
                     model: MODEL_ID,
                     spec: blob(job, "spec", self.workload.spec_bytes),
-                    segments: self.workload.units.len() as u32,
+                    groups: self.workload.units.len() as u32,
                 })?;
             }
             Event::Computed { bytes, done } => {
@@ -392,7 +392,7 @@ impl Simulation<'_> {
             self.useful_core_s += core_s;
         }
         let mut begin_ms = ready_ms;
-        if self.node(node).weights.insert(work.segment) {
+        if self.node(node).weights.insert(work.group) {
             let unit = self.workload.unit(work);
             let downloaded_ms =
                 self.coordinator

@@ -167,7 +167,7 @@ impl Workload {
     }
 
     pub(crate) fn unit(&self, work: Work) -> &Unit {
-        &self.units[work.segment as usize]
+        &self.units[work.group as usize]
     }
 
     /// Returns the size of an item's result.

@@ -92,7 +92,7 @@ pub(super) struct RemoteFile<'a> {
 
 impl RemoteFile<'_> {
     /// Returns the file's size and version, and checks that the server supports ranges.
-    pub fn probe(&self) -> Result<Probe, RemoteError> {
+    pub(crate) fn probe(&self) -> Result<Probe, RemoteError> {
         self.retry(|| {
             let (response, size) = self.open_range(&(0..1))?;
             Ok(Probe {
@@ -118,12 +118,12 @@ impl RemoteFile<'_> {
     /// Returns the URL to which the server redirects a request for the whole file. No range is
     /// requested, because a link that is signed for a range request may be valid for that range
     /// only. The storage server is not contacted, because it refuses to send very large files whole.
-    pub fn redirect_target(&self) -> Result<String, RemoteError> {
+    pub(crate) fn redirect_target(&self) -> Result<String, RemoteError> {
         self.retry(|| Ok(self.get(None, Redirects::SameHost)?.1.to_string()))
     }
 
     /// Passes the bytes `range` of the file, which must have `size` bytes, to `sink` in order.
-    pub fn read(
+    pub(crate) fn read(
         &self,
         size: u64,
         mut range: Range<u64>,
@@ -162,7 +162,7 @@ impl RemoteFile<'_> {
     }
 
     /// Like [`Self::read`], but returns the bytes in memory.
-    pub fn read_to_vec(&self, size: u64, range: Range<u64>) -> Result<Vec<u8>, RemoteError> {
+    pub(crate) fn read_to_vec(&self, size: u64, range: Range<u64>) -> Result<Vec<u8>, RemoteError> {
         let mut bytes = Vec::new();
         self.read(size, range, &mut |part| {
             bytes.extend_from_slice(part);

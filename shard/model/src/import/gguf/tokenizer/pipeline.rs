@@ -26,7 +26,10 @@ pub(super) struct Pipeline {
 }
 
 impl Pipeline {
-    pub fn read(metadata: &mut Metadata, architecture: Architecture) -> Result<Self, ImportError> {
+    pub(crate) fn read(
+        metadata: &mut Metadata,
+        architecture: Architecture,
+    ) -> Result<Self, ImportError> {
         let model = metadata.string("tokenizer.ggml.model")?;
         let model = model.ok_or_else(|| metadata.missing("tokenizer.ggml.model"))?;
         if metadata.flag("tokenizer.ggml.remove_extra_whitespaces")? == Some(true) {

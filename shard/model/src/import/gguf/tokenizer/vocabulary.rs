@@ -53,7 +53,7 @@ pub(super) struct Vocabulary {
 }
 
 impl Vocabulary {
-    pub fn read(metadata: &mut Metadata) -> Result<Self, ImportError> {
+    pub(crate) fn read(metadata: &mut Metadata) -> Result<Self, ImportError> {
         let texts = metadata.strings("tokenizer.ggml.tokens")?;
         let texts = texts.ok_or_else(|| metadata.missing("tokenizer.ggml.tokens"))?;
         if texts.len() > MAX_TOKENS || texts.iter().any(|text| text.len() > MAX_TOKEN_BYTES) {
@@ -90,19 +90,19 @@ impl Vocabulary {
     }
 
     /// Returns the number of tokens, including padding.
-    pub fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         self.texts.len()
     }
 
-    pub fn text(&self, id: usize) -> &str {
+    pub(crate) fn text(&self, id: usize) -> &str {
         &self.texts[id]
     }
 
-    pub fn kind(&self, id: usize) -> TokenKind {
+    pub(crate) fn kind(&self, id: usize) -> TokenKind {
         self.kinds[id]
     }
 
-    pub fn id(&self, text: &str) -> Option<usize> {
+    pub(crate) fn id(&self, text: &str) -> Option<usize> {
         self.ids.get(text).copied()
     }
 

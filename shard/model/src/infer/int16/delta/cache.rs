@@ -26,20 +26,20 @@ pub(crate) struct RecurrentCache {
 
 impl RecurrentCache {
     /// Returns the most of the first `rows` rows after which all these layers can resume.
-    pub fn resumable<'a>(layers: impl IntoIterator<Item = &'a Self>, rows: usize) -> usize {
+    pub(crate) fn resumable<'a>(layers: impl IntoIterator<Item = &'a Self>, rows: usize) -> usize {
         let layers = layers.into_iter().filter(|layer| !layer.groups.is_empty());
         layers.fold(rows, |rows, layer| layer.retention.resumable(rows))
     }
 
     /// Cuts the sequence back to the resumable of its first `rows` rows.
-    pub fn truncate(&mut self, rows: usize) {
+    pub(crate) fn truncate(&mut self, rows: usize) {
         let mut retention = self.retention.clone();
         retention.truncate(rows);
         self.cut_to(retention);
     }
 
     /// Returns the cache of a sequence that shares the first `rows` rows. It has the resumable ones.
-    pub fn forked(&self, rows: usize) -> Self {
+    pub(crate) fn forked(&self, rows: usize) -> Self {
         let mut copy = self.clone();
         copy.cut_to(self.retention.forked(rows));
         copy

@@ -30,7 +30,7 @@ pub(super) struct Group<'a> {
 
 impl<'a> Group<'a> {
     /// Returns the groups of a layer whose `taps` are indexed by `[block][tap][channel]`.
-    pub fn all(rule: &'a DeltaRule, taps: &[i32]) -> Vec<Self> {
+    pub(crate) fn all(rule: &'a DeltaRule, taps: &[i32]) -> Vec<Self> {
         let key_heads = rule.key_heads as usize;
         let block_log = rule.projected_blocks().log;
         let group = |key_head: usize| {
@@ -55,12 +55,12 @@ impl<'a> Group<'a> {
         (0..key_heads).map(group).collect()
     }
 
-    pub const fn dim(&self) -> usize {
+    pub(crate) const fn dim(&self) -> usize {
         self.rule.head_dim as usize
     }
 
     /// Returns the index of each value head among the value heads.
-    pub fn value_heads(&self) -> impl ExactSizeIterator<Item = usize> {
+    pub(crate) fn value_heads(&self) -> impl ExactSizeIterator<Item = usize> {
         let before = KEY_HEADS * self.rule.key_heads as usize;
         self.heads[KEY_HEADS..]
             .iter()
@@ -68,14 +68,14 @@ impl<'a> Group<'a> {
     }
 
     /// Returns the index of each value channel among the value channels.
-    pub fn output_channels(&self) -> Vec<usize> {
+    pub(crate) fn output_channels(&self) -> Vec<usize> {
         let before = KEY_HEADS * self.rule.key_heads as usize * self.dim();
         let values = &self.channels[KEY_HEADS * self.dim()..];
         values.iter().map(|channel| channel - before).collect()
     }
 
     /// Returns the start of a sequence.
-    pub fn first_start(&self) -> GroupStart {
+    pub(crate) fn first_start(&self) -> GroupStart {
         GroupStart {
             history: vec![0; HISTORY * self.channels.len()],
             heads: vec![HeadStart::default(); self.value_heads().len()],
@@ -114,7 +114,7 @@ pub(super) struct GroupChunk {
 }
 
 impl GroupChunk {
-    pub fn new(start: Arc<GroupStart>) -> Self {
+    pub(crate) fn new(start: Arc<GroupStart>) -> Self {
         Self {
             rows: 0,
             inputs: start.history.clone(),
@@ -125,11 +125,11 @@ impl GroupChunk {
         }
     }
 
-    pub const fn is_full(&self) -> bool {
+    pub(crate) const fn is_full(&self) -> bool {
         self.rows == CHUNK
     }
 
-    pub fn truncate(&mut self, rows: usize) {
+    pub(crate) fn truncate(&mut self, rows: usize) {
         let channels = self.start.history.len() / HISTORY;
         let dim = channels / (KEY_HEADS + self.heads.len());
         self.rows = rows;
@@ -141,7 +141,7 @@ impl GroupChunk {
 
     /// Appends a row of the `inputs`, or a filler, and writes the normalised output of each value head.
     /// `traces` has one for each head, or none. Returns whether a value wrapped around.
-    pub fn push(
+    pub(crate) fn push(
         &mut self,
         group: &Group<'_>,
         inputs: Inputs<'_>,
@@ -246,7 +246,7 @@ impl GroupChunk {
     }
 
     /// Records the values that a traced chunk has once all its rows are known.
-    pub fn finish(&self, group: &Group<'_>, traces: &mut [HeadTrace]) {
+    pub(crate) fn finish(&self, group: &Group<'_>, traces: &mut [HeadTrace]) {
         let (key_traces, value_traces) = traces.split_at_mut(KEY_HEADS);
         let mut products = vec![0; self.rows * self.rows];
         for (vectors, trace) in [&self.queries, &self.keys].into_iter().zip(key_traces) {
@@ -259,7 +259,7 @@ impl GroupChunk {
     }
 
     /// Opens the chunk after this full one. Returns whether a value wrapped around.
-    pub fn advance(&mut self, traces: &mut [HeadTrace]) -> bool {
+    pub(crate) fn advance(&mut self, traces: &mut [HeadTrace]) -> bool {
         let mut has_wrapped = false;
         let advance = |(member, (head, start)): (usize, (&HeadChunk, &HeadStart))| {
             let (next, wrapped) =

@@ -96,13 +96,13 @@ struct PairFactors {
 }
 
 impl HeadChunk {
-    pub fn truncate(&mut self, rows: usize) {
+    pub(crate) fn truncate(&mut self, rows: usize) {
         self.clocks.truncate(rows);
         self.fractions.truncate(rows);
     }
 
     /// Appends a row, and writes its normalised output. Returns whether a value wrapped around.
-    pub fn push(
+    pub(crate) fn push(
         &mut self,
         start: &HeadStart,
         input: &HeadRow<'_>,
@@ -257,7 +257,7 @@ impl HeadChunk {
     }
 
     /// Records the values that a traced chunk has once all its rows are known.
-    pub fn finish(&self, start: &HeadStart, trace: &mut HeadTrace) {
+    pub(crate) fn finish(&self, start: &HeadStart, trace: &mut HeadTrace) {
         for t in 0..self.clocks.len() {
             trace.set_row(Value::KeyClock, t, &self.clocks);
         }
@@ -268,7 +268,7 @@ impl HeadChunk {
 
     /// Returns the start of the chunk after this full one, whose `keys` are indexed by
     /// `[row][channel]`. Also returns whether a value wrapped around.
-    pub fn next_start(
+    pub(crate) fn next_start(
         &self,
         start: &HeadStart,
         keys: &[i16],

@@ -59,7 +59,7 @@ impl CachedDelta<'_> {
     /// Takes the accumulators of the projection and of the gates, and appends the rows to the `caches`
     /// of their sequences. Returns the normalised outputs, indexed by `[row][channel]`, and the rows in
     /// which a value wrapped around.
-    pub fn run(
+    pub(crate) fn run(
         &self,
         projected: &[i32],
         gates: &[i32],
@@ -93,7 +93,7 @@ pub fn norm_of_rows(eps: Vec<u64>, x: &[i32]) -> NormTrace {
 
 /// Returns the most memory that one sequence's recurrent states take on the CPU.
 #[must_use]
-pub fn sequence_bytes(model: &Int16Model) -> usize {
+pub(crate) fn sequence_bytes(model: &Int16Model) -> usize {
     let of_rule = |rule: &DeltaRule| {
         // The open chunk has its projection, its queries and keys, and two limbs of its updates.
         let projected = rule.projected_blocks();

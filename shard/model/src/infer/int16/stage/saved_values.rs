@@ -18,14 +18,14 @@ pub(super) struct SavedValues {
 }
 
 impl SavedValues {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         let with_full_pages =
             |last: &Arc<Vec<i32>>| (self.pages.len() - 1) * PAGE_VALUES + last.len();
         self.pages.last().map_or(0, with_full_pages)
     }
 
     /// Returns these values, if all of them exist. They are copied only if they span several pages.
-    pub fn get(&self, range: Range<usize>) -> Option<Cow<'_, [i32]>> {
+    pub(crate) fn get(&self, range: Range<usize>) -> Option<Cow<'_, [i32]>> {
         if range.start > range.end || range.end > self.len() {
             return None;
         }
@@ -41,11 +41,11 @@ impl SavedValues {
     }
 
     /// Like [`Self::get`], for values that are known to exist.
-    pub fn slice(&self, range: Range<usize>) -> Cow<'_, [i32]> {
+    pub(crate) fn slice(&self, range: Range<usize>) -> Cow<'_, [i32]> {
         self.get(range).expect("the rows have been saved")
     }
 
-    pub fn extend_from_slice(&mut self, mut values: &[i32]) {
+    pub(crate) fn extend_from_slice(&mut self, mut values: &[i32]) {
         while !values.is_empty() {
             if (self.pages.last()).is_none_or(|last| last.len() == PAGE_VALUES) {
                 self.pages.push(Arc::default());
@@ -58,7 +58,7 @@ impl SavedValues {
         }
     }
 
-    pub fn truncate(&mut self, len: usize) {
+    pub(crate) fn truncate(&mut self, len: usize) {
         self.pages.truncate(len.div_ceil(PAGE_VALUES));
         let in_last_page = len - self.pages.len().saturating_sub(1) * PAGE_VALUES;
         if let Some(last) = self.pages.last_mut().filter(|it| it.len() > in_last_page) {

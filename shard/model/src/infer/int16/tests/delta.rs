@@ -1,10 +1,11 @@
 //! Tests that all executors of a hybrid agree with the reference, wherever a sequence is cut.
 
 use super::super::stage::{Chunk, Prefix, Stage};
-use super::super::{LayerState, embed, layer_of_link, padded_rows, row_range, run, run_reference};
+use super::super::{LayerState, embed, layer_of_link, padded_rows, row_range, run};
 use super::random_input;
 use crate::check::check;
 use crate::infer::{BatchGenerator, generate_batch};
+use crate::reference::int16::run_reference;
 use crate::toy::{self, HYBRID_SLICES, Int16Toy, delta_rule, hybrid_features, int16_of};
 use crate::weights::IntegerModel;
 use obelysk_protocol::circuit::PublicInput;

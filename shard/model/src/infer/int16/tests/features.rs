@@ -1,10 +1,11 @@
 //! Tests that all executors agree on layers with features.
 
 use super::super::decode::Session;
-use super::super::{layer_with_features, padded_rows, reference, run};
+use super::super::{layer_with_features, padded_rows, run};
 use super::{random_input, toys};
 use crate::check::check;
 use crate::infer::sequences::InputToken;
+use crate::reference::int16 as reference;
 use crate::toy::{self, Int16Toy};
 use crate::weights::{IntegerModel, router_matrix};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Experts, LayerFeatures, QkNorm};

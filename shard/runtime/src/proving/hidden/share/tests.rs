@@ -33,6 +33,7 @@ fn hidden_registration() -> Registered {
     Registered {
         descriptor,
         roots,
+        segment_digests: Vec::new(),
         tables: None,
         security,
         manifest: [7; 32],

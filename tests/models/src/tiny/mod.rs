@@ -10,11 +10,10 @@ mod deepseek_v3;
 mod gemma4;
 mod gpt2;
 mod hybrid;
-mod seeded;
-mod tokenizer;
 mod variant;
 
-use crate::toy::Prng;
+use obelysk_model::seeded::tokenizer;
+use obelysk_model::toy::Prng;
 use safetensors::{Dtype, tensor::TensorView};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -22,8 +21,7 @@ use std::io;
 use std::path::Path;
 
 pub use hybrid::write_hybrid;
-pub use seeded::{seeded_bytes, write_seeded};
-pub use tokenizer::{BOS, EOS, MIN_VOCAB};
+pub use obelysk_model::seeded::tokenizer::{BOS, EOS, MIN_VOCAB};
 pub use variant::Variant;
 
 /// The decoder families, apart from their newer [`Variant`]s.
@@ -212,6 +210,7 @@ fn write_settings(
     let write_json = |name: &str, value: &Value| {
         std::fs::write(folder.join(name), serde_json::to_vec_pretty(value)?)
     };
+    let adds_bos = matches!(family, Family::Llama | Family::Mistral | Family::Gemma2);
     write_json("config.json", config)?;
     write_json(
         "generation_config.json",
@@ -219,11 +218,11 @@ fn write_settings(
     )?;
     write_json(
         "tokenizer.json",
-        &tokenizer::tokenizer(family, options.vocab),
+        &tokenizer::tokenizer(adds_bos, options.vocab),
     )?;
     write_json(
         "tokenizer_config.json",
-        &tokenizer::tokenizer_config(family, options.positions),
+        &tokenizer::tokenizer_config(adds_bos, options.positions),
     )
 }
 

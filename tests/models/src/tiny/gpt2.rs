@@ -2,9 +2,9 @@
 //! matrices as `[inputs, outputs]`, and has a bias in every layer norm and projection of its
 //! blocks.
 
+use super::{BOS, EOS};
 use super::{Options, Tensors};
-use crate::tiny::{BOS, EOS};
-use crate::toy::Prng;
+use obelysk_model::toy::Prng;
 use serde_json::{Value, json};
 
 /// Returns the `config.json`. The head size is `width / heads`, so [`Options::head_dim`] is

@@ -5,7 +5,8 @@
 //! every layer. The vocabulary contains the words of the built-in calibration and test texts, so
 //! these texts have about as many tokens as with a published tokenizer.
 
-use super::{BOS, EOS, Family, MIN_VOCAB, Options, Rope, config, tokenizer};
+pub mod tokenizer;
+
 use crate::manifest::Texts;
 use crate::random_model::Shape;
 use obelysk_parallel::prelude::*;
@@ -13,6 +14,7 @@ use serde_json::{Map, Value, json};
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::Path;
+use tokenizer::{BOS, EOS, MIN_VOCAB};
 
 /// Context length of every seeded model.
 const POSITIONS: usize = 8192;
@@ -142,19 +144,8 @@ pub fn seeded_bytes(shape: &Shape) -> u64 {
 /// # Errors
 /// Fails if the vocabulary is smaller than [`MIN_VOCAB`] or a file cannot be written.
 pub fn write_seeded(shape: &Shape, seed: u64, folder: &Path) -> io::Result<()> {
-    let options = Options {
-        vocab: shape.vocab as usize,
-        width: shape.width as usize,
-        layers: shape.layers as usize,
-        heads: shape.heads as usize,
-        kv_heads: shape.kv_heads as usize,
-        head_dim: shape.head_dim as usize,
-        ffn: shape.ffn as usize,
-        positions: POSITIONS,
-        rope: Rope::Plain,
-        ..Options::for_family(Family::Llama)
-    };
-    if options.vocab < MIN_VOCAB {
+    let vocab = shape.vocab as usize;
+    if vocab < MIN_VOCAB {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
             format!("the vocabulary must have at least {MIN_VOCAB} tokens"),
@@ -168,18 +159,15 @@ pub fn write_seeded(shape: &Shape, seed: u64, folder: &Path) -> io::Result<()> {
         crate::fidelity::builtin_text(),
     ]
     .join("\n");
-    write_json("config.json", &config(Family::Llama, &options))?;
+    write_json("config.json", &config(shape))?;
     write_json(
         "generation_config.json",
         &json!({ "bos_token_id": BOS, "eos_token_id": [EOS, tokenizer::END] }),
     )?;
-    write_json(
-        "tokenizer.json",
-        &tokenizer::from_words(&text, options.vocab),
-    )?;
+    write_json("tokenizer.json", &tokenizer::from_words(&text, vocab))?;
     write_json(
         "tokenizer_config.json",
-        &tokenizer::tokenizer_config(Family::Llama, POSITIONS),
+        &tokenizer::tokenizer_config(true, POSITIONS),
     )?;
     let shards = shards(shape);
     let mut weight_map = Map::new();
@@ -196,6 +184,36 @@ pub fn write_seeded(shape: &Shape, seed: u64, folder: &Path) -> io::Result<()> {
         "model.safetensors.index.json",
         &json!({ "metadata": { "total_size": seeded_bytes(shape) }, "weight_map": weight_map }),
     )
+}
+
+/// Returns the checkpoint's `config.json`.
+fn config(shape: &Shape) -> Value {
+    json!({
+        "architectures": ["LlamaForCausalLM"],
+        "model_type": "llama",
+        "attention_bias": false,
+        "attention_dropout": 0.0,
+        "bos_token_id": BOS,
+        "eos_token_id": EOS,
+        "head_dim": shape.head_dim,
+        "hidden_act": "silu",
+        "hidden_size": shape.width,
+        "initializer_range": 0.02,
+        "intermediate_size": shape.ffn,
+        "max_position_embeddings": POSITIONS,
+        "num_attention_heads": shape.heads,
+        "num_hidden_layers": shape.layers,
+        "num_key_value_heads": shape.kv_heads,
+        "rms_norm_eps": 1e-6,
+        "rope_theta": 10_000.0,
+        "rope_scaling": null,
+        "tie_word_embeddings": false,
+        "torch_dtype": "bfloat16",
+        "use_cache": true,
+        "vocab_size": shape.vocab,
+        "mlp_bias": false,
+        "pretraining_tp": 1,
+    })
 }
 
 /// Writes one safetensors file: the header's length, the JSON header and the values.

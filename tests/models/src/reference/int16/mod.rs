@@ -1,7 +1,7 @@
 //! Defines the forward pass of int16 decoders. Every step is computed in i64, element by element,
 //! in the order given in `docs/specification/quantisation.md`.
 //!
-//! Shapes and axis order are described in `trace`. A hidden bias is one that is stored with the
+//! Shapes and axis order are described with the traces. A hidden bias is one that is stored with the
 //! secret weights instead of in the public descriptor. The code is deliberately simple and slow.
 //!
 //! A row is one token, and `u` is a norm's output. A softmax input `z` has the weight
@@ -12,16 +12,15 @@ mod delta;
 mod dense_block;
 mod features;
 
-use super::super::InferError;
-use super::feature_trace::{FeatureTrace, LatentsTrace};
-use super::forward::sampling_noise;
-use super::trace::{
-    Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, NormTrace, ProjectionTrace, ResidualAddTrace,
+use obelysk_model::biases::Biases;
+use obelysk_model::gains;
+use obelysk_model::infer::InferError;
+use obelysk_model::infer::int16::{
+    FeatureTrace, Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, Int16Trace, LatentsTrace,
+    NormTrace, ProjectionTrace, ResidualAddTrace, padded_rows, positions_of, run_with,
+    sampling_noise, shape,
 };
-use super::{padded_rows, positions_of, shape};
-use crate::biases::Biases;
-use crate::gains;
-use crate::weights::{LayerMatrices, Matrix, SegmentWeights};
+use obelysk_model::weights::{IntegerModel, LayerMatrices, Matrix, SegmentWeights};
 use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{
     Bias, FeatureMatrix, Int16Layer, Int16Model, NormSpec, ResidualProjection,
@@ -32,6 +31,14 @@ use obelysk_protocol::circuit::int16::{
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
 use obelysk_protocol::circuit::{Pass, PublicInput, TokenBlocks};
 use std::sync::{Arc, OnceLock};
+
+/// Runs all segments and returns their traces.
+///
+/// # Errors
+/// Fails if the model is not an int16 decoder, or if the input or the weights do not fit it.
+pub fn run_reference(model: &IntegerModel, input: &PublicInput) -> Result<Int16Trace, InferError> {
+    run_with(embed, layer, head, model, input)
+}
 
 /// Runs the embedding segment.
 ///

@@ -1,10 +1,9 @@
 //! Defines the dense block beside a layer's experts, and the sum of the two outputs.
 
-use super::super::feature_trace::FeatureTrace;
-use super::super::trace::Int16LayerTrace;
 use super::{add, features, feed_forward};
-use crate::biases::Biases;
-use crate::weights::{LayerMatrices, Matrix};
+use obelysk_model::biases::Biases;
+use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace};
+use obelysk_model::weights::{LayerMatrices, Matrix};
 use obelysk_protocol::circuit::descriptor::{DenseBlock, Int16Layer, Int16Model};
 
 /// Runs any dense block on the layer's second norm, and returns the accumulators of its sum with

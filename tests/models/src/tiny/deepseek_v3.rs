@@ -1,7 +1,7 @@
 //! Turns a tiny Mistral into a DeepSeek-V3. The first half of its layers are dense.
 
 use super::{Options, Tensors, uniform, unit_gain_spread};
-use crate::toy::Prng;
+use obelysk_model::toy::Prng;
 use serde_json::{Value, json};
 
 const EXPERTS: usize = 8;

@@ -1,7 +1,7 @@
 //! Defines the forward pass of encoders. Every step is computed in i64, element by element, in the
 //! order given in `docs/specification/quantisation.md`.
 //!
-//! Shapes, errors and axis order are described in the parent module. The code is deliberately
+//! Shapes, errors and axis order are described in `obelysk_model::infer`. The code is deliberately
 //! simple and slow.
 //!
 //! `t_pad` is the number of tokens including padding, `u` is a norm's output, and `rho` is the
@@ -10,12 +10,12 @@
 //! weight `E(lambda - z)`, where `E` is a table of decaying exponentials in which `2^18` stands
 //! for 1.
 
-use super::{
+use obelysk_model::infer::{
     ClippedTrace, EmbedTrace, InferError, LayerTrace, LinearTrace, NormTrace, ResidualTrace,
     check_embed, check_layer, visible,
 };
-use crate::tables;
-use crate::weights::{Matrix, SegmentWeights, slot};
+use obelysk_model::tables;
+use obelysk_model::weights::{Matrix, SegmentWeights, slot};
 use obelysk_protocol::circuit::descriptor::{
     Encoder, LayerSpec, NormSpec, Requant, Residual, TypedToken,
 };
@@ -220,7 +220,7 @@ fn normalisers(
 /// Returns the softmax normaliser: the smallest Lambda whose weights sum to at most `2^18`. At one
 /// below the largest logit, a single weight already exceeds that bound; at 65,536 above it, all
 /// weights are zero. The sum decreases in between, so bisection finds Lambda.
-pub(super) fn smallest_normaliser(logits: &[i64]) -> i64 {
+pub(crate) fn smallest_normaliser(logits: &[i64]) -> i64 {
     let max = logits.iter().copied().max().unwrap_or(0);
     let mut lo = max;
     let mut hi = max + 65_536;
@@ -287,7 +287,7 @@ fn residual(spec: &Residual, u: &[i16], t_hat: &[i16], t_pad: usize) -> Residual
 }
 
 /// Computes LayerNorm without gain and bias, one token at a time.
-pub(super) fn norm(spec: &NormSpec, x: Vec<i32>, width: usize, t_pad: usize) -> NormTrace {
+pub(crate) fn norm(spec: &NormSpec, x: Vec<i32>, width: usize, t_pad: usize) -> NormTrace {
     let mut out = NormTrace {
         mu: vec![0; t_pad],
         s: vec![0; t_pad],

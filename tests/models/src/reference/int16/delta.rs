@@ -1,10 +1,9 @@
 //! Defines the gated delta rule and the output gate, in the order and with the symbols of
 //! `docs/specification/delta-rule.md`. Numbers are whole here, and never split into limbs.
 
-use super::super::padded_rows;
-use super::super::trace::Int16LayerTrace;
 use super::{norm, products, project, rounded, weight};
-use crate::weights::{LayerMatrices, Matrix};
+use obelysk_model::infer::int16::{Int16LayerTrace, padded_rows};
+use obelysk_model::weights::{LayerMatrices, Matrix};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::{
     DeltaHead, DeltaRule, FeatureMatrix, Int16Layer, Int16Model, NormSpec,

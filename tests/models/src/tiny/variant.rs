@@ -2,7 +2,7 @@
 //! from the checkpoint of a related [`Family`].
 
 use super::{Family, Options, Rope, Tensors, deepseek_v3, gemma4, uniform, unit_gain_spread};
-use crate::toy::Prng;
+use obelysk_model::toy::Prng;
 use serde_json::{Value, json};
 use std::io;
 use std::path::Path;

@@ -1,7 +1,7 @@
 //! Writes a tiny checkpoint of Qwen3.5, whose even layers have the gated delta rule.
 
 use super::{Family, Options, uniform, unit_gain_spread};
-use crate::toy::Prng;
+use obelysk_model::toy::Prng;
 use serde_json::json;
 use std::io;
 use std::path::Path;

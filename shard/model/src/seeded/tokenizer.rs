@@ -1,7 +1,6 @@
-//! Generates the tokenizer files of a tiny model: an untrained byte-level BPE vocabulary that
+//! Generates the tokenizer files of a random model: an untrained byte-level BPE vocabulary that
 //! starts with the special tokens, and a chat template.
 
-use super::Family;
 use serde_json::{Map, Value, json};
 
 /// Id of the beginning-of-sequence token.
@@ -9,7 +8,7 @@ pub const BOS: u32 = 0;
 /// Id of the end-of-sequence token.
 pub const EOS: u32 = 1;
 /// Id of the token that ends a message.
-pub(super) const END: u32 = 5;
+pub const END: u32 = 5;
 /// Smallest vocabulary size: the special tokens plus one token for every byte.
 pub const MIN_VOCAB: usize = SPECIAL_TOKENS.len() + 256;
 
@@ -26,13 +25,9 @@ const CHAT_TEMPLATE: &str = "{% for message in messages %}<|{{ message['role'] }
                              message['content'] }}<|end|>\n{% endfor %}{% if \
                              add_generation_prompt %}<|assistant|>\n{% endif %}";
 
-/// Returns whether the family's tokenizers prepend a BOS token.
-fn adds_bos(family: Family) -> bool {
-    matches!(family, Family::Llama | Family::Mistral | Family::Gemma2)
-}
-
-/// Returns a `tokenizer.json` with exactly `vocab` tokens.
-pub(super) fn tokenizer(family: Family, vocab: usize) -> Value {
+/// Returns a `tokenizer.json` with exactly `vocab` tokens. `adds_bos` makes it prepend [`BOS`].
+#[must_use]
+pub fn tokenizer(adds_bos: bool, vocab: usize) -> Value {
     let letters = || 'a'..='z';
     let pairs = letters().flat_map(|a| letters().map(move |b| (a, b)));
     let free_ids = vocab.saturating_sub(MIN_VOCAB);
@@ -68,7 +63,7 @@ pub(super) fn tokenizer(family: Family, vocab: usize) -> Value {
         "added_tokens": SPECIAL_TOKENS.iter().enumerate().map(added_token).collect::<Vec<_>>(),
         "normalizer": null,
         "pre_tokenizer": byte_level,
-        "post_processor": if adds_bos(family) { bos_template } else { byte_level.clone() },
+        "post_processor": if adds_bos { bos_template } else { byte_level.clone() },
         "decoder": byte_level,
         "model": {
             "type": "BPE", "dropout": null, "unk_token": null, "continuing_subword_prefix": null,
@@ -81,7 +76,7 @@ pub(super) fn tokenizer(family: Family, vocab: usize) -> Value {
 /// Returns a Llama `tokenizer.json` with exactly `vocab` tokens, including as many of the first
 /// words of `text` as fit. Other words are encoded byte by byte.
 pub(super) fn from_words(text: &str, vocab: usize) -> Value {
-    let mut tokenizer = tokenizer(Family::Llama, MIN_VOCAB);
+    let mut tokenizer = tokenizer(true, MIN_VOCAB);
     let mut vocabulary = tokenizer["model"]["vocab"]
         .as_object()
         .cloned()
@@ -112,15 +107,12 @@ pub(super) fn from_words(text: &str, vocab: usize) -> Value {
 }
 
 /// Returns the `tokenizer_config.json`.
-pub(super) fn tokenizer_config(family: Family, positions: usize) -> Value {
-    let bos = if adds_bos(family) {
-        "{{ bos_token }}"
-    } else {
-        ""
-    };
+#[must_use]
+pub fn tokenizer_config(adds_bos: bool, positions: usize) -> Value {
+    let bos = if adds_bos { "{{ bos_token }}" } else { "" };
     json!({
         "tokenizer_class": "PreTrainedTokenizerFast",
-        "add_bos_token": adds_bos(family),
+        "add_bos_token": adds_bos,
         "bos_token": SPECIAL_TOKENS[BOS as usize],
         "eos_token": SPECIAL_TOKENS[EOS as usize],
         "chat_template": format!("{bos}{CHAT_TEMPLATE}"),

@@ -1,7 +1,7 @@
 //! Defines the forward pass of int8 decoders. Every step is computed in i64, element by element, in
 //! the order given in `docs/specification/quantisation.md`.
 //!
-//! Shapes, errors and axis order are described in the parent module. The code is deliberately
+//! Shapes, errors and axis order are described in `obelysk_model::infer::decoder`. The code is deliberately
 //! simple and slow.
 //!
 //! A row is one token, and `t_pad` is the number of rows including padding. `u` is a norm's output,
@@ -10,23 +10,35 @@
 //! embeddings, and in base 256 for a projection's inputs. A softmax input `z` has the weight
 //! `exp_at(lambda - z)`, where `lambda` is the normaliser.
 
-use super::super::reference::{
+use super::encoder::{
     accumulate, clip_accumulator, linear, linear_clipped, norm_row, rounding_term,
     smallest_normaliser,
 };
-use super::super::{ClippedTrace, InferError, LinearTrace, padded_length};
-use super::trace::{
-    AccumulatedTrace, BranchNormTrace, BranchTrace, DecoderLayerTrace, HeadTrace, RmsTrace,
-    RotatedTrace, TokenEmbedTrace,
+use obelysk_model::infer::decoder::{
+    AccumulatedTrace, BranchNormTrace, BranchTrace, DecoderLayerTrace, DecoderTrace, Executor,
+    HeadTrace, RmsTrace, RotatedTrace, TokenEmbedTrace, positions_of, run_with, shape,
+    softmax_input, visible,
 };
-use super::{positions_of, shape, softmax_input, visible};
-use crate::tables;
-use crate::weights::{DecoderSlots, Matrix, SegmentWeights};
+use obelysk_model::infer::{ClippedTrace, InferError, LinearTrace, padded_length};
+use obelysk_model::tables;
+use obelysk_model::weights::{DecoderSlots, IntegerModel, Matrix, SegmentWeights};
+use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::{
     Accumulated, Branch, Decoder, DecoderLayer, NormSpec, Requant, Rotated,
 };
 use obelysk_protocol::circuit::input::TokenRow;
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
+
+/// Runs all segments and returns their traces.
+///
+/// # Errors
+/// Fails if the model is not an int8 decoder, or if the input or the weights do not fit it.
+pub fn run_reference(
+    model: &IntegerModel,
+    input: &PublicInput,
+) -> Result<DecoderTrace, InferError> {
+    run_with(&Executor { embed, layer, head }, model, input)
+}
 
 /// Runs the embedding segment on `rows`, padded to `t_pad` rows.
 ///
@@ -205,7 +217,7 @@ fn rescale(m: i32, v: i64, shift: u8) -> (i32, i32) {
 }
 
 /// Computes RMSNorm over all channels, one token at a time.
-pub(in super::super) fn rms(spec: &NormSpec, x: &[i32], t_pad: usize) -> RmsTrace {
+fn rms(spec: &NormSpec, x: &[i32], t_pad: usize) -> RmsTrace {
     let channels: Vec<usize> = (0..x.len() / t_pad).collect();
     rms_rows(spec, x, &[channels], t_pad)
 }

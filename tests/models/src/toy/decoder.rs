@@ -4,9 +4,11 @@
 //! A seed gives the same model on every machine, except that the lookup tables are computed with
 //! floating-point arithmetic.
 
-use super::Prng;
-use crate::tables::{gate_table, gelu_tanh, score_cap_table, silu};
-use crate::weights::{IntegerModel, Matrix, SegmentWeights, Weights, decoder_segment_shapes};
+use obelysk_model::tables::{gate_table, gelu_tanh, score_cap_table, silu};
+use obelysk_model::toy::Prng;
+use obelysk_model::weights::{
+    IntegerModel, Matrix, SegmentWeights, Weights, decoder_segment_shapes,
+};
 use obelysk_protocol::circuit::descriptor::{
     Accumulated, Branch, BranchNorm, Decoder, DecoderLayer, Descriptor, Head, HeadNorm, NormSpec,
     Requant, Rotary, Rotated, ScoreCap, Stop, TokenEmbed,

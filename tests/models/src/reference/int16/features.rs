@@ -1,12 +1,11 @@
 //! Defines the layer features, element by element and in the order of
 //! `docs/specification/layer-features.md`.
 
-use super::super::feature_trace::{
-    ExpertsTrace, GroupsTrace, PostNormTrace, QkNormTrace, SlotTrace,
-};
-use super::super::trace::{NormTrace, ResidualAddTrace};
 use super::{add, channel_index, exponential, norm, normaliser, products, rounded, weight};
-use crate::weights::{LayerMatrices, Matrix};
+use obelysk_model::infer::int16::{
+    ExpertsTrace, GroupsTrace, NormTrace, PostNormTrace, QkNormTrace, ResidualAddTrace, SlotTrace,
+};
+use obelysk_model::weights::{LayerMatrices, Matrix};
 use obelysk_protocol::circuit::descriptor::{
     Experts, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, NormSpec, PostNorm,
     SigmoidRouting,

@@ -2,7 +2,7 @@
 //! with one KV head of twice the width whose keys are its values.
 
 use super::{Options, Tensors, uniform, unit_gain_spread};
-use crate::toy::Prng;
+use obelysk_model::toy::Prng;
 use serde_json::{Value, json};
 
 /// Number of experts, of which a token uses two.
