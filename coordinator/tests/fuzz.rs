@@ -18,6 +18,7 @@ use obelysk_net::engine::{Checker as _, Engine as _, WorkKind, WorkRequest};
 use obelysk_net::identity::{Id, NodeKey};
 use obelysk_node::ProverEngine;
 use obelysk_protocol::circuit::encode::encode;
+use obelysk_response::run_file::{Item, RunReader, RunWriter};
 use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::{NodeBackend, NodeSuite};
 use obelysk_shard::registration::register_groups;
@@ -117,8 +118,34 @@ fn write_seeds() {
     write_log_seeds();
     write_run_seeds();
     write_frame_seeds();
+    write_run_file_seeds();
     write_proof_seeds();
     write_job_seeds(1, "decoder", &GROUPED_DECODER);
+}
+
+/// Writes the last step of the stored run file, with the starts of its proofs and of the model's files.
+fn write_run_file_seeds() {
+    let path = seed_folder("../../golden/run-file-1/run.obx");
+    let stored = std::fs::read(path).expect("reads");
+    let (mut reader, mut header) = RunReader::open(&stored[..]).expect("opens");
+    header.files.values_mut().for_each(|file| file.truncate(8));
+    let items = std::iter::from_fn(|| reader.next_item().expect("reads"));
+    let Some(Item::Step(mut step)) = items.last() else {
+        panic!("a file ends with a step");
+    };
+    step.proofs.iter_mut().for_each(|proof| proof.truncate(8));
+    let parent = Item::Parent(step.proofs[0].clone());
+    let last = Item::Step(step);
+    for (name, items) in [
+        ("step", &[&parent, &last][..]),
+        ("refused-parent", &[&parent]),
+    ] {
+        let mut file = Vec::new();
+        let mut writer = RunWriter::new(&mut file, &header).expect("written");
+        items.iter().for_each(|it| writer.add(it).expect("written"));
+        writer.finish().expect("written");
+        write_seed_file("run_file", name, &file);
+    }
 }
 
 fn write_joining_seeds() {

@@ -82,7 +82,7 @@ class Agents(unittest.TestCase):
         """They run as they are printed, apart from the server and the model."""
         section = GUIDE.read_text().partition("\n## Agents\n")[2].partition("\n## ")[0]
         setup, *examples = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
-        self.assertEqual(len(examples), 2)
+        self.assertEqual(len(examples), 3)
         for example in examples:
             names: dict[str, Any] = {"__name__": __name__, "MODEL": "planner", "MODEL_ID": MODEL_ID}
             with mock.patch("obelysk.Recorder", Recorder):

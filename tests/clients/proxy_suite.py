@@ -4,7 +4,6 @@ Usage: proxy_suite.py BASE_URL OBELYSK HOME   (the model is registered in HOME a
 """
 
 import json
-import shlex
 import subprocess
 import sys
 import tempfile
@@ -72,15 +71,15 @@ class ProxySuite(unittest.TestCase):
         self.assertRegex(proxy.log.read_text(), r"inherited_tokens=[1-9]")
         self.assertEqual(self.relay.proof_downloads, 1)
 
-        first, second = sorted(evidence.glob("*/verdict.json"), key=lambda path: path.stat().st_mtime_ns)
-        for path in (first, second):
-            record = json.loads(path.read_text())
-            command = [*PROGRAM, *shlex.split(record["command"])[1:], "--strict", "--allow", "server_time"]
-            verdict = json.loads(subprocess.run(command, cwd=path.parent, stdout=subprocess.PIPE, check=True).stdout)
-            self.assertEqual(verdict["choices"], record["verdict"]["choices"])
-            # The party that hands over the evidence could forge a checkpoint, but not the first step's proof.
-            self.assertEqual(verdict["trusted_checkpoints"], [])
-        self.assertIn(first.parent.name, record["command"])
+        # The second step's file has the first step's proof, because a checkpoint could be forged.
+        second = max(evidence.glob("*/verdict.json"), key=lambda path: path.stat().st_mtime_ns).parent
+        for folder, steps in ((evidence, 2), (second, 1)):
+            export = [*PROGRAM, "export", str(folder)]
+            exported = json.loads(subprocess.run(export, cwd=self.folder, stdout=subprocess.PIPE, check=True).stdout)
+            self.assertEqual(exported["proofs"], 2)
+            verify = [*PROGRAM, "verify", "run.obx", "--model", "planner", "--allow", "server_time"]
+            verdict = json.loads(subprocess.run(verify, cwd=self.folder, stdout=subprocess.PIPE, check=True).stdout)
+            self.assertEqual(verdict["counts"]["proved"], steps)
 
     def test_a_chat_goes_on_after_a_failed_stream_and_a_damaged_checkpoint(self) -> None:
         """The first stream ends before its answer, and the client then keeps only its retry's."""

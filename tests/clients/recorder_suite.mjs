@@ -1,7 +1,11 @@
 // Tests that the recorder's `fetch` misses no answer of OpenAI's or Anthropic's client, or of Vercel's AI SDK.
 // Usage: node recorder_suite.mjs BASE_URL MODEL_ID LOG_KEY   (the id of `planner`; see planner_model.py)
 import assert from "node:assert/strict";
-import { chmodSync, mkdtempSync, readFileSync, realpathSync, rmSync } from "node:fs";
+import { spawnSync } from "node:child_process";
+import { once } from "node:events";
+import { chmodSync, mkdtempDisposableSync, mkdtempSync, readFileSync, realpathSync, rmSync } from "node:fs";
+import { request as forward } from "node:http";
+import { createServer } from "node:https";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
@@ -10,11 +14,13 @@ import Anthropic from "@anthropic-ai/sdk";
 import { Recorder, createVerifier, verifyReceipt, verifyResponse } from "@obelysk/verify";
 import { Output, generateText, stepCountIs, tool } from "ai";
 import OpenAI from "openai";
+import { Agent } from "undici";
 import { z } from "zod";
 
 const [baseURL, modelId, logKey] = process.argv.slice(2);
 const chat = { model: "planner", messages: [{ role: "user", content: "Hi" }] };
 const text = (bytes) => new TextDecoder().decode(bytes);
+const isDownload = (url, { method }) => method === "GET" || url.includes("/proofs/");
 const contents = async (recorder) => (await recorder.verify()).map(({ choices }) => choices[0].message.content);
 
 /** Returns a recorder and its client. Each of `faults` makes one response from the body of the true one. */
@@ -22,7 +28,7 @@ function recordedClient(faults = [], options = {}, receipts = { logKey }) {
   const bodies = [];
   async function send(url, init) {
     const response = await fetch(url, init);
-    if (init.method === "GET" || url.endsWith("/count_tokens")) return response;
+    if (isDownload(url, init) || url.endsWith("/count_tokens")) return response;
     const body = await response.clone().text();
     bodies.push([text(init.body), body]);
     return faults.shift()?.(body, response) ?? response;
@@ -103,6 +109,36 @@ test("Anthropic's client runs a tool, and downloads have its key", async (contex
   assert.deepEqual(new Set(mock.calls.map((made) => made.arguments[1].headers.authorization)), new Set(["Bearer key"]));
 });
 
+test("downloads have the client's certificates, headers and query, and another origin gets none of them", async (context) => {
+  using folder = mkdtempDisposableSync(join(tmpdir(), "tls-"));
+  const command = "req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost -addext subjectAltName=IP:127.0.0.1 -keyout key.pem -out cert.pem";
+  if (spawnSync("openssl", command.split(" "), { cwd: folder.path }).error) return context.skip("SKIPPED: needs openssl");
+  // One certificate is the authority, the gateway's and the client's.
+  const [key, cert] = ["key.pem", "cert.pem"].map((name) => readFileSync(join(folder.path, name)));
+  const tls = { key, cert, ca: cert };
+  const gateway = createServer({ ...tls, requestCert: true }, (request, response) => {
+    const { authorization, "x-gateway": pass } = request.headers;
+    if (authorization !== "Bearer secret" || pass !== "secret" || !request.url.endsWith("code=secret")) return response.writeHead(403).end();
+    request.pipe(forward(new URL(request.url, baseURL), { method: request.method, headers: request.headers }, (reply) => reply.pipe(response.writeHead(reply.statusCode, reply.headers))));
+  });
+  await once(gateway.listen(0, "127.0.0.1"), "listening");
+  context.after(() => gateway.close().closeAllConnections());
+  async function ask(options) {
+    const recorder = new Recorder(modelId, { weightsChecked: true, ...options });
+    const credentials = { apiKey: "secret", defaultHeaders: { "x-gateway": "secret" }, defaultQuery: { code: "secret" }, fetchOptions: { dispatcher: new Agent({ connect: tls }) } };
+    await new OpenAI({ baseURL: `https://127.0.0.1:${gateway.address().port}/v1`, fetch: recorder.fetch, ...credentials }).chat.completions.create(chat);
+    return recorder;
+  }
+  assert.deepEqual(await contents(await ask({})), ["Ok."]);
+  await assert.rejects(contents(await ask({ apiKey: "other" })), ({ status, message }) => status === 403 && !message.includes("secret"));
+
+  const recorder = await ask({ server: baseURL });
+  const { mock } = context.mock.method(globalThis, "fetch");
+  assert.deepEqual(await contents(recorder), ["Ok."]);
+  assert.ok(mock.callCount() > 0);
+  for (const { arguments: [url, { headers, dispatcher }] } of mock.calls) assert.ok(!dispatcher && !JSON.stringify([url, headers]).includes("secret"));
+});
+
 test("references are resolved from verified responses only", async () => {
   const { recorder, client } = recordedClient([], { verifyEach: true });
   const { id } = await client.responses.create({ model: "planner", input: "Hi" });
@@ -152,7 +188,7 @@ test("a type with another reading is rejected, also if the recorder is not stric
   const init = { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(chat) };
   const body = await (await fetch(url, init)).arrayBuffer();
   async function verify(values) {
-    const send = async () => new Response(body, { headers: values.map((value) => ["content-type", value]) });
+    const send = async (...given) => (isDownload(...given) ? fetch(...given) : new Response(body, { headers: values.map((value) => ["content-type", value]) }));
     const recorder = new Recorder(modelId, { strict: false, addFields: false, fetch: send });
     await (await recorder.fetch(url, init)).text();
     return contents(recorder);

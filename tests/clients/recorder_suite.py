@@ -106,10 +106,16 @@ def recorded_client(*faults: str, http_client: Any = None, **options: Any) -> tu
 
 
 def replaying_client(*responses: httpx.Response, **options: Any) -> tuple[obelysk.Recorder, httpx.Client]:
-    """Returns a recorder and its client, which gets these responses."""
+    """Returns a recorder and its client, which gets these responses and true downloads."""
     recorder = obelysk.Recorder(MODEL_ID, weights_checked=True, add_fields=False, **options)
     upcoming = iter(responses)
-    return recorder, recorder.attach(httpx.Client(transport=httpx.MockTransport(lambda _: next(upcoming))))
+    server = httpx.HTTPTransport(limits=httpx.Limits(max_keepalive_connections=0))
+
+    def respond(request: httpx.Request) -> httpx.Response:
+        is_download = request.method == "GET" or "/proofs/" in request.url.path
+        return server.handle_request(request) if is_download else next(upcoming)
+
+    return recorder, recorder.attach(httpx.Client(transport=httpx.MockTransport(respond)))
 
 
 def contents(recorder: obelysk.Recorder) -> list[str | None]:

@@ -5,13 +5,15 @@ import { AnswerText } from "./text.js";
 /** A verdict's label, which opens to its details. */
 export class Badge {
   #label = element("span", { role: "status" });
+  #model = element("bdi", { className: "model" });
   #details = element("div");
-  node = element("details", {}, element("summary", {}, this.#label), this.#details);
+  node = element("details", {}, element("summary", {}, this.#label, this.#model), this.#details);
 
   /** Shows a verdict, followed by some buttons. The elements stay, and so does the keyboard focus. */
-  show({ tone, label, summary, facts }, ...buttons) {
+  show({ tone, label, summary, facts, model = "" }, ...buttons) {
     this.node.className = `badge ${tone}`;
     this.#label.textContent = label;
+    Object.assign(this.#model, { textContent: model, hidden: !model });
     const rows = facts.flatMap(({ name, value }) => [element("dt", {}, name), element("dd", {}, value)]);
     this.#details.replaceChildren(element("p", {}, summary), element("dl", { hidden: rows.length === 0 }, ...rows), ...buttons);
   }

@@ -1,15 +1,17 @@
 // The conversation: sends messages, streams the answers and follows their proofs.
 //
-// Turns are stored until the tab closes. Verdicts are not: after a reload, every proof is verified again.
+// Turns are stored until the tab closes, with whether they failed. Verdicts are not: after a reload, every proof is verified again.
 import { Badge, Exchange } from "./answer.js";
 import { download, element, find, showError } from "./dom.js";
-import { proofFile, proofStates, RequestError, stream } from "./server.js";
-import { judgeTurn, pending, reasoningOf, textOf, unverified } from "./verdict.js";
+import { proofFile, proofFileName, proofStates, RequestError, stream } from "./server.js";
+import { judgeTurn, pending, reasoningOf, textOf, unverified, withModelName } from "./verdict.js";
 import { verify } from "./verifier.js";
 
 const HISTORY_KEY = "obelysk-chat-2";
 const SALT_KEY = "obelysk-salt";
 const MODEL_KEY_PREFIX = "obelysk-model-key-";
+/** How often a turn is followed again by itself. Otherwise a server that fails only for its proof would be asked without end. */
+const MAX_RESUMES = 10;
 const NO_MODEL_KEY = "the page knows no keys of this model: enter its model key";
 const NO_PROOF = {
   not_asked: "This server does not prove this answer",
@@ -28,11 +30,15 @@ export const chooseModelKey = (modelId, key) => sessionStorage.setItem(MODEL_KEY
 class TurnView {
   #badge = new Badge();
   #proof;
+  /** The final state of its proof. */
+  #state;
+  #fileName;
   #isCompressed = false;
   #notCompressed;
   #verificationCount = 0;
-  /** Whether the answer was rejected, or its verification ended without a verdict. */
-  #hasFailed = false;
+  /** Whether a temporary failure ended the last attempt to download or verify the proof. */
+  #isInterrupted = false;
+  #resumeCount = 0;
 
   constructor(turn) {
     this.turn = turn;
@@ -45,15 +51,41 @@ class TurnView {
 
   /** Whether later prompts have this turn. A server could steer them with text that it never proves. */
   get isHistory() {
-    return !this.turn.brokenOff && !this.#hasFailed && Boolean(textOf(this.turn.chunks).trim());
+    return !this.turn.brokenOff && !this.turn.hasFailed && Boolean(textOf(this.turn.chunks).trim());
+  }
+
+  /** The parts of a run file that it has. */
+  get step() {
+    return { turn: this.turn, proof: this.#proof, state: this.#state };
   }
 
   #show(verdict) {
-    this.#hasFailed = verdict.tone === "failed" || Boolean(verdict.isUnverified);
     const note = this.turn.stopped ? (this.turn.brokenOff ? "The server broke off this answer." : "The answer was stopped.") : verdict.note;
     this.exchange.show(verdict.spans ?? [{ text: textOf(this.turn.chunks) }], note);
-    const save = () => download(`${this.turn.proofId}.obk`, this.#proof);
-    this.#badge.show(verdict, ...(this.#proof ? [element("button", { className: "quiet", onclick: save }, "Download proof")] : []));
+    const button = (text, onclick) => element("button", { className: "quiet", onclick }, text);
+    const buttons = [
+      this.#proof && button("Download proof", () => download(this.#fileName, this.#proof)),
+      this.#isInterrupted && button("Try again", () => this.follow()),
+    ];
+    this.#badge.show(withModelName(verdict, this.turn.request.model), ...buttons.filter(Boolean));
+  }
+
+  /** Shows the outcome of an attempt. A failure is stored, or a server could bring the turn back into prompts by delaying the next attempt. */
+  #conclude(verdict, hasFailed = verdict.tone === "failed" || Boolean(verdict.isUnverified)) {
+    if (!this.exchange.node.isConnected) return;
+    this.turn.hasFailed = hasFailed;
+    save();
+    this.#show(verdict);
+  }
+
+  #fail(error) {
+    this.#isInterrupted = Boolean(error.isTemporary);
+    this.#conclude(unverified(error.message));
+  }
+
+  /** Follows the proof again if a temporary failure ended that. */
+  resume() {
+    if (this.#isInterrupted && this.#resumeCount++ < MAX_RESUMES) this.follow();
   }
 
   /** Waits for one of the answer's proofs, showing its progress, and downloads it. Returns its last state if there is none. */
@@ -63,27 +95,39 @@ class TurnView {
     const { proofId, request } = this.turn;
     for await (const proof of proofStates(proofId, { compressed, demands: !request.prove })) {
       if (!this.exchange.node.isConnected) return undefined;
-      if (proof.state === "proving") this.#badge.show(pending(`Proving … ${Number(proof.percent)} %`, waiting));
-      else if (proof.state === "proved") [this.#proof, this.#isCompressed] = [await proofFile(proofId, { compressed }), compressed];
-      else if (!["answering", "queued"].includes(proof.state)) return proof;
+      if (proof.state === "proving") {
+        this.#badge.show(pending(`Proving … ${Number(proof.percent)} %`, waiting));
+      } else if (proof.state === "proved") {
+        this.#proof = await proofFile(proofId, { compressed });
+        this.#fileName = proofFileName(compressed ? { id: proofId } : proof);
+        this.#isCompressed = compressed;
+        this.#state = proof;
+      } else if (!["answering", "queued"].includes(proof.state)) {
+        this.#state = proof;
+        return proof;
+      }
     }
     return undefined;
   }
 
   /** Gets the compressed proof if it is wanted and possible, and otherwise the ordinary one. Then verifies it. */
   async follow() {
+    if (this.#proof) return this.verify();
     const { compressed, hasKnownKeys, modelId } = this.turn;
+    this.#isInterrupted = false;
     try {
       if (compressed) {
         const missing = hasKnownKeys || chosenModelKey(modelId) ? await this.#download(true) : { reason: NO_MODEL_KEY };
         this.#notCompressed = missing && (missing.reason ?? NO_PROOF[missing.state] ?? "There is no such proof");
       }
       const missing = (!compressed || this.#notCompressed) && (await this.#download(false));
-      if (missing) this.#show(unverified([NO_PROOF[missing.state] ?? "There is no proof", missing.reason].filter(Boolean).join(": ")));
-      // On a server that proves nothing, no turn is verified, and the chat still needs its history.
-      if (missing?.state === "not_asked") this.#hasFailed = false;
+      if (missing) {
+        const reason = [NO_PROOF[missing.state] ?? "There is no proof", missing.reason].filter(Boolean).join(": ");
+        // On a server that proves nothing, no turn is verified, and the chat still needs its history.
+        this.#conclude(unverified(reason), missing.state !== "not_asked" || Boolean(this.turn.hasFailed));
+      }
     } catch (error) {
-      this.#show(unverified(error.message));
+      this.#fail(error);
     }
     await this.verify();
   }
@@ -92,38 +136,71 @@ class TurnView {
   async verify() {
     if (!this.#proof) return;
     const number = ++this.#verificationCount;
+    this.#isInterrupted = false;
     this.#show(pending("Verifying …", "Your browser is checking the proof."));
     const key = this.#isCompressed && chosenModelKey(this.turn.modelId);
     const run = (options, exchange) => verify(this.turn.request.model, this.#proof, { ...options, ...(key && { key }) }, exchange);
-    const verdict = await judgeTurn(run, { ...this.turn, notCompressed: this.#notCompressed }, chosenTolerance()).catch((error) => unverified(error.message));
-    // The tolerance may have changed meanwhile.
-    if (number === this.#verificationCount) this.#show(verdict);
+    // The tolerance may change meanwhile, which starts another verification.
+    const isLatest = () => number === this.#verificationCount;
+    await judgeTurn(run, { ...this.turn, notCompressed: this.#notCompressed }, chosenTolerance()).then(
+      (verdict) => isLatest() && this.#conclude(verdict),
+      (error) => isLatest() && this.#fail(error),
+    );
   }
 }
 
 let views = [];
+/** The turn whose answer is arriving. */
+let arriving;
+/** Whether the browser may be leaving the page, which ends a stream with the same error as a lost connection. */
+let isLeaving = false;
+
+const storedTurns = () => JSON.parse(sessionStorage.getItem(HISTORY_KEY) ?? "[]");
+const hasOutput = ({ chunks }) => Boolean(textOf(chunks) || reasoningOf(chunks));
 
 function save() {
+  const turns = [...views.map((view) => view.turn), ...(arriving ? [{ ...arriving, stopped: true }] : [])];
   try {
     sessionStorage.setItem(SALT_KEY, salt);
-    sessionStorage.setItem(HISTORY_KEY, JSON.stringify(views.map((view) => view.turn)));
+    sessionStorage.setItem(HISTORY_KEY, JSON.stringify(turns));
   } catch {
     // The storage is full, so the chat lasts only until the next reload.
   }
 }
 
-/** Shows the stored turns, unless the page already has some. */
+// The page may stay after all, and then the next chunk resets this.
+addEventListener("beforeunload", () => (isLeaving = true));
+// A phone may discard a hidden page without any further event.
+addEventListener("visibilitychange", () => arriving && save());
+addEventListener("pagehide", () => arriving && save());
+
+/** Shows the stored turns, unless the page already has some. Returns the question, if any, whose answer had not begun. */
 export function restore() {
-  if (views.length > 0) return;
-  views = JSON.parse(sessionStorage.getItem(HISTORY_KEY) ?? "[]").map((turn) => new TurnView(turn));
+  if (views.length > 0 || arriving) return undefined;
+  const turns = storedTurns();
+  const unanswered = turns.find((turn) => turn.stopped && !hasOutput(turn));
+  views = turns.filter((turn) => turn !== unanswered).map((turn) => new TurnView(turn));
+  save();
   for (const view of views) view.follow();
+  return unanswered?.question;
 }
 
 export function clear() {
   views = [];
+  arriving = undefined;
   find("#chat").replaceChildren();
   save();
 }
+
+/** Returns the id of the chat's latest proof, also if a refused key has kept the chat from being shown. */
+export const latestProofId = () => storedTurns().findLast((turn) => turn.proofId)?.proofId;
+
+/** Goes on with the proofs that the page could not get while the server was away or refused the key. */
+export function resume() {
+  for (const view of views) view.resume();
+}
+
+export const steps = () => views.map((view) => view.step);
 
 export function verifyAgain() {
   for (const view of views) view.verify();
@@ -147,18 +224,20 @@ function samplingFor({ seed_key: key, accepts_raw_seed: acceptsSeed }, temperatu
 /** Streams an answer into its view. */
 async function receive({ turn, exchange }, signal) {
   const path = turn.request.messages ? "/v1/chat/completions" : "/v1/completions";
-  const { proofId, events } = await stream(path, turn.request, signal);
+  const { proofId, events, received } = await stream(path, turn.request, signal);
   turn.proofId = proofId;
   let finished = false;
   for await (const chunk of events) {
     const form = find("#ask");
     const follows = form.getBoundingClientRect().top < innerHeight;
     turn.chunks.push(chunk);
+    isLeaving = false;
     exchange.append(reasoningOf([chunk]), textOf([chunk]));
     if (follows) form.scrollIntoView({ block: "nearest" });
     finished ||= Boolean(chunk.choices[0]?.finish_reason);
   }
   if (!finished) throw new RequestError(0, "The response ended before the answer was complete.");
+  turn.stream = received.text;
 }
 
 /**
@@ -185,17 +264,23 @@ export async function ask(model, question, { temperature, maxTokens, compressed 
   // Screen readers announce the answer once, when it is complete.
   Object.assign(exchange.text, { ariaLive: "polite", ariaBusy: "true" });
   find("#ask").scrollIntoView({ block: "nearest" });
+  arriving = turn;
+  isLeaving = false;
   try {
     await receive(view, signal);
   } catch (error) {
     turn.stopped = true;
-    turn.brokenOff = !signal.aborted;
-    if (!signal.aborted) showError(error);
+    turn.brokenOff = !signal.aborted && !isLeaving;
+    if (turn.brokenOff) showError(error);
   }
   exchange.text.ariaBusy = "false";
   if (!exchange.node.isConnected) return true;
-  if (turn.stopped && !textOf(turn.chunks) && !reasoningOf(turn.chunks)) {
+  // After a reload, the stored turn gives the question back.
+  if (isLeaving) save();
+  arriving = undefined;
+  if (turn.stopped && !hasOutput(turn)) {
     exchange.node.remove();
+    if (!isLeaving) save();
     return false;
   }
   views.push(view);

@@ -109,11 +109,17 @@ function showTimeline({ jobs, ended_jobs: ended, unix_ms: nowMs }) {
 function showMachines({ status, nodes, placement }) {
   const obstacles = (node) =>
     (status.models ?? []).flatMap((model) => model.unfit_nodes.filter((unfit) => unfit.node === node.id).map(({ reason }) => `${model.name}: ${reason}`));
-  fill("#nodes", nodes.map((node) => [
-    nameCell(node.name, node.id), cell(node.state, "", node.state === "quarantined" ? "bad" : ""), cell(node.cores),
+  const away = new Map((status.away_nodes ?? []).map((node) => [node.node, node]));
+  const stateCell = ({ id, state }) =>
+    away.has(id) ? cell(`away for ${duration(away.get(id).away_s)}: ${away.get(id).reason}`, "", "prose") : cell(state, "", state === "quarantined" ? "bad" : "");
+  // `nodes` has only those that this leader has seen.
+  const seen = new Set(nodes.map(({ id }) => id));
+  const unseen = [...away.values()].filter(({ node }) => !seen.has(node)).map(({ node, name }) => ({ id: node, name }));
+  fill("#nodes", [...nodes, ...unseen].map((node) => [
+    nameCell(node.name, node.id), stateCell(node), cell(node.cores),
     cell(bytes(status.gpu_nodes?.find((gpu) => gpu.node === node.id)?.memory_bytes)),
     node.running ? progressCell(node.running.permille, 1000, node.running.work) : cell(null),
-    cell(node.accepted), cell(node.core_seconds.toFixed(1)), cell(obstacles(node).join("\n"), "", "prose bad"),
+    cell(node.accepted), cell(node.core_seconds?.toFixed(1)), cell(obstacles(node).join("\n"), "", "prose bad"),
   ]));
   const role = ({ leads, live, votes }) => (leads ? "leads" : !live ? "away" : votes ? "votes" : "learns");
   fill("#coordinators", (status.coordinators ?? []).map(({ storage: { blob_bytes: blobBytes, disk }, ...member }) => [
@@ -123,6 +129,9 @@ function showMachines({ status, nodes, placement }) {
   fill("#layers", placement.map((share) => [
     nameCell(share.model_name, share.model), nameCell(share.node_name, share.node), cell(share.holds), cell(share.state, "", "prose"),
   ]));
+  const names = (status.models ?? []).map(({ name }) => name);
+  find("#no-models").hidden = names.length > 0;
+  find("#unassigned").textContent = names.length ? `No connected node holds layers of ${names.join(", ")}.` : "";
 }
 
 function show(snapshot) {
@@ -151,6 +160,8 @@ function showError(text) {
   if (text) find("#summary").textContent = latest ? "The figures below are out of date." : "";
 }
 
+// A new URL differs only in its fragment, so the browser would not load the page again.
+addEventListener("hashchange", () => location.reload());
 find("#timeline-rows").addEventListener("change", () => showTimeline(latest));
 find("main").addEventListener("click", ({ target }) => {
   if (target.tagName !== "BUTTON") return;

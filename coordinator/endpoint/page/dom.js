@@ -9,12 +9,15 @@ export function element(name, properties = {}, ...children) {
   return node;
 }
 
-/** Shows an error above the message box, or hides the last one. A missing API key also opens its form. */
+/** Shows an error above the message box, or hides the last one. An error about the API key opens that form, and is shown in it. */
 export function showError(error) {
-  const container = find("#trouble");
-  container.textContent = error?.message ?? "";
-  container.hidden = !error;
-  if (error?.status === 401) find("#key").hidden = false;
+  const isAboutKey = error?.status === 401;
+  const show = (selector, textContent = "") => Object.assign(find(selector), { textContent, hidden: !textContent });
+  show("#trouble", isAboutKey ? "" : error?.message);
+  show("#key-trouble", isAboutKey ? error.message : "");
+  if (!isAboutKey) return;
+  find("#key").hidden = false;
+  find("#key").scrollIntoView({ block: "nearest" });
 }
 
 /** Offers bytes as a download. A plain link to the server would not send the API key. */

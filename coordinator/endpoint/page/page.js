@@ -1,9 +1,10 @@
 // The web page of `obelysk serve`: connects its forms with the chat, checks proof files and lists the latest proofs.
 import { Badge, Exchange } from "./answer.js";
-import { ask, chooseModelKey, chosenModelKey, chosenTolerance, clear, restore, verifyAgain } from "./chat.js";
+import { ask, chooseModelKey, chosenModelKey, chosenTolerance, clear, latestProofId, restore, resume, steps, verifyAgain } from "./chat.js";
 import { download, element, find, showError } from "./dom.js";
-import { json, latestProofs, proofFile, useKey } from "./server.js";
-import { judgeFile, otherModel, pending, unverified } from "./verdict.js";
+import { judgeRun, modelIdOfRun, runFileOf } from "./run.js";
+import { clearStorage, hasKey, json, latestProofs, proofFile, proofFileName, useKey } from "./server.js";
+import { judgeFile, otherModel, pending, unverified, withModelName } from "./verdict.js";
 import { verify } from "./verifier.js";
 
 const LISTED_PROOFS = 10;
@@ -11,6 +12,9 @@ const LIST_REFRESH_MS = 5_000;
 /** Enough for a model to reason before it answers. Small models do not always stop, and long answers take longer to prove. */
 const DEFAULT_MAX_TOKENS = 2048;
 const TOLERANCE_KEY = "obelysk-tolerance";
+/** The form's fields whose values are stored until the tab closes. */
+const SETTINGS = ["model", "temperature", "maxTokens", "proofForm"];
+const SETTING_KEY_PREFIX = "obelysk-setting-";
 
 const form = find("#ask");
 let models = [];
@@ -20,7 +24,18 @@ let answering;
 let chosenFile;
 let checkCount = 0;
 
+const storedSetting = (name) => sessionStorage.getItem(SETTING_KEY_PREFIX + name) || undefined;
 const chosenModel = () => models.find((model) => model.id === form.elements.model.value);
+
+/** Returns the verdict on the chosen file, which is a proof or a run file. */
+async function judgeChosenFile() {
+  const bytes = new Uint8Array(await chosenFile.arrayBuffer());
+  const name = find("#registration").value;
+  const namedModelId = modelIdOfRun(bytes);
+  if (namedModelId === undefined) return judgeFile((options) => verify(name, bytes, options), chosenTolerance());
+  const { obelysk } = models.find(({ id }) => id === name);
+  return namedModelId === obelysk.model_id ? judgeRun(bytes, obelysk, chosenTolerance()) : { namedModelId };
+}
 
 /** Verifies the chosen proof file, and shows its texts. With `selectsModel`, it first turns to the served model that the proof names. */
 async function checkFile({ selectsModel = false } = {}) {
@@ -29,15 +44,14 @@ async function checkFile({ selectsModel = false } = {}) {
   const badge = new Badge();
   badge.show(pending("Verifying …", "Your browser is checking the proof."));
   find("#verdict").replaceChildren(badge.node);
-  const run = async (options) => verify(find("#registration").value, new Uint8Array(await chosenFile.arrayBuffer()), options);
-  const verdict = await judgeFile(run, chosenTolerance()).catch((error) => unverified(error.message));
+  const verdict = await judgeChosenFile().catch((error) => unverified(error.message));
   if (number !== checkCount) return;
   const named = models.find(({ obelysk }) => obelysk.model_id === verdict.namedModelId);
   if (named && selectsModel) {
     find("#registration").value = named.id;
     return checkFile();
   }
-  badge.show(verdict.namedModelId ? otherModel(verdict.namedModelId, named?.id) : verdict);
+  badge.show(verdict.namedModelId ? otherModel(verdict.namedModelId, named?.id) : withModelName(verdict, find("#registration").value));
   badge.node.open = !verdict.sequences || verdict.tone === "caution";
   for (const { prompt, spans, note } of verdict.sequences ?? []) {
     const exchange = new Exchange(prompt);
@@ -63,7 +77,7 @@ async function refreshProofList() {
   listedProofs = JSON.stringify(proofs);
   const row = (proof) => {
     const model = models.find(({ obelysk }) => obelysk.model_id === proof.model_id)?.id ?? "";
-    const save = () => proofFile(proof.id).then((content) => download(`${proof.id}.obk`, content), showError);
+    const save = () => proofFile(proof.id).then((content) => download(proofFileName(proof), content), showError);
     const state = proof.state === "proving" ? `proving, ${proof.percent} %` : proof.state.replace("_", " ");
     const button = proof.file_url ? element("button", { className: "quiet", onclick: save }, "Download") : "";
     return element("tr", {}, ...[proof.id, model].map((title) => element("td", { title }, title)), element("td", {}, state), element("td", {}, button));
@@ -78,9 +92,8 @@ function showModel() {
   const { seed_key: seedKey, upstream, max_tokens: limit = DEFAULT_MAX_TOKENS } = chosenModel()?.obelysk ?? {};
   const { temperature, maxTokens } = form.elements;
   // The server's limit also covers the conversation so far.
-  Object.assign(maxTokens, { max: limit, value: Math.min(DEFAULT_MAX_TOKENS, Math.ceil(limit / 2)) });
-  temperature.disabled = !seedKey;
-  if (!seedKey) temperature.value = 0;
+  Object.assign(maxTokens, { max: limit, value: Math.min(limit, storedSetting("maxTokens") ?? Math.min(DEFAULT_MAX_TOKENS, Math.ceil(limit / 2))) });
+  Object.assign(temperature, { disabled: !seedKey, value: seedKey ? (storedSetting("temperature") ?? 0) : 0 });
   find("#upstream").hidden = !upstream;
   showProofForm();
 }
@@ -103,10 +116,53 @@ async function loadModels() {
   form.elements.model.replaceChildren(...generativeModels.map(option));
   // Embedding models are available only through the API.
   form.hidden = generativeModels.length === 0;
+  if (generativeModels.some(({ id }) => id === storedSetting("model"))) form.elements.model.value = storedSetting("model");
+  form.elements.proofForm.value = storedSetting("proofForm") ?? "ordinary";
   find("#registration").replaceChildren(...models.map(option));
+  find("#check").hidden = find("#latest").hidden = false;
   showModel();
-  restore();
-  await refreshProofList();
+  const unanswered = restore();
+  form.elements.question.value ||= unanswered ?? "";
+  form.elements.question.focus({ preventScroll: true });
+}
+
+function showKeyForm(isShown) {
+  find("#key").hidden = !isShown;
+  find("#change-key").hidden = find("#forget-key").hidden = !hasKey();
+  if (isShown) find("#key input").focus();
+}
+
+/** Leaves nothing of the last key's chat, settings, salt and checkpoints in the tab. */
+function startAnew({ keepsKey }) {
+  answering?.abort();
+  clear();
+  clearStorage({ keepsKey });
+  location.reload();
+}
+
+/** The failure that `refresh` has shown, so that it neither repeats it nor leaves it once the server responds again. */
+let refreshFailure;
+
+/** Loads what the page lacks, and the latest proofs. A response also shows that interrupted downloads can go on. */
+async function refresh() {
+  try {
+    if (models.length === 0) await loadModels();
+    await refreshProofList();
+  } catch (error) {
+    const isRefused = error.status === 401;
+    // A page that works says nothing of a short outage, and a first visit needs only the form for the key.
+    if (error.status === refreshFailure?.status || (!isRefused && models.length > 0)) return;
+    refreshFailure = error;
+    showError(isRefused && !hasKey() ? undefined : error);
+    showKeyForm(isRefused);
+    return;
+  }
+  if (refreshFailure) {
+    refreshFailure = undefined;
+    showError();
+    showKeyForm(false);
+  }
+  resume();
 }
 
 form.onsubmit = async (event) => {
@@ -120,7 +176,8 @@ form.onsubmit = async (event) => {
   // One button sends and stops, so that it keeps the keyboard focus.
   find("#send").textContent = "Stop";
   try {
-    const settings = { temperature: Number(temperature.value), maxTokens: Number(maxTokens.value), compressed: isCompressed() };
+    // The server rounds the temperature to thousandths, and 0 must be sent without a seed.
+    const settings = { temperature: Math.round(1000 * temperature.value) / 1000, maxTokens: Number(maxTokens.value), compressed: isCompressed() };
     if (!(await ask(chosenModel(), text, settings, answering.signal))) question.value ||= text;
   } finally {
     answering = undefined;
@@ -139,12 +196,16 @@ find("#question").onkeydown = (event) => {
     form.requestSubmit();
   }
 };
+find("#save").onclick = () => runFileOf(steps(), chosenModel()).then((file) => download("chat.obx", file), showError);
 find("#new").onclick = () => {
   answering?.abort();
   clear();
   showError();
   find("#question").focus();
 };
+for (const name of SETTINGS) {
+  form.elements[name].addEventListener("input", ({ target }) => sessionStorage.setItem(SETTING_KEY_PREFIX + name, target.value));
+}
 form.elements.model.onchange = showModel;
 form.elements.proofForm.onchange = showProofForm;
 form.elements.modelKey.onchange = (event) => {
@@ -157,17 +218,21 @@ find("#tolerance").onchange = (event) => {
   verifyAgain();
   checkFile();
 };
-find("#key").onsubmit = (event) => {
+find("#key").onsubmit = async (event) => {
   event.preventDefault();
   try {
-    useKey(event.target.elements.key.value.trim());
+    if (await useKey(event.target.elements.key.value.trim(), latestProofId())) return startAnew({ keepsKey: true });
   } catch (error) {
     return showError(error);
   }
-  event.target.hidden = true;
+  event.target.reset();
+  refreshFailure = undefined;
   showError();
-  loadModels().catch(showError);
+  showKeyForm(false);
+  await refresh();
 };
+find("#change-key").onclick = () => showKeyForm(find("#key").hidden);
+find("#forget-key").onclick = () => startAnew({ keepsKey: false });
 find("#file").onchange = (event) => chooseFile(event.target.files[0]);
 find("#registration").onchange = () => checkFile();
 document.ondragover = (event) => {
@@ -178,5 +243,8 @@ document.ondrop = (event) => {
   event.preventDefault();
   chooseFile(event.dataTransfer.files[0]);
 };
-loadModels().catch(showError);
-setInterval(() => document.visibilityState === "visible" && refreshProofList().catch(() => undefined), LIST_REFRESH_MS);
+showKeyForm(false);
+refresh();
+// Without a key, a server that wants one would only refuse again.
+const needsKey = () => refreshFailure?.status === 401 && !hasKey();
+setInterval(() => document.visibilityState === "visible" && !needsKey() && refresh(), LIST_REFRESH_MS);

@@ -5,6 +5,9 @@ const KEY = "obelysk-key";
 const POLL_SECONDS = 2;
 /** How often a request for a proof is repeated while the server is away, as during a restart. */
 const PROOF_RETRIES = 30;
+/** A server, or the gateway in front of it, responds with one of these while it restarts. 0 stands for no response. */
+const AWAY_STATUSES = [0, 502, 503, 504];
+const UNREACHABLE = "Cannot reach the server. Is `obelysk serve` still running?";
 /** The proofs that this page can check. Without these parameters, the server would also prove each turn with its whole history. */
 const PROOF_FORMS = "scope=conversation&grammar=2&continued=true";
 /** The parameter that asks for an answer's compressed proof instead. */
@@ -18,51 +21,84 @@ export class RequestError extends Error {
     super(message);
     this.status = status;
   }
+
+  /** Whether the request may succeed once the server is back, the key is valid again or its rate allows it. */
+  get isTemporary() {
+    return [...AWAY_STATUSES, 401, 429].includes(this.status);
+  }
 }
 
-/** Stores the API key. Rejects characters that are invalid in a header, which would break every request. */
-export function useKey(key) {
+export const hasKey = () => sessionStorage.getItem(KEY) !== null;
+
+/** Forgets all that this tab has stored, such as the last person's model keys and tolerance, except the API key if it is to stay. */
+export function clearStorage({ keepsKey }) {
+  const key = sessionStorage.getItem(KEY);
+  sessionStorage.clear();
+  if (keepsKey) sessionStorage.setItem(KEY, key);
+}
+
+/**
+ * Stores an API key if the server accepts it, so that a mistyped one replaces nothing.
+ * Returns whether it may be another person's. A renewed key has another secret, but still sees the chat's proof `proofId`.
+ */
+export async function useKey(key, proofId) {
+  // Other characters are invalid in a header.
   if (!/^[\x21-\x7e]+$/.test(key)) throw new RequestError(401, "Invalid API key. Paste the key exactly as `obelysk key create` printed it.");
+  await request("/v1/models", {}, key);
+  const seesProof = () =>
+    request(`/v1/proofs/${encodeURIComponent(proofId)}?${PROOF_FORMS}`, {}, key).then(() => true, (error) => (error.status === 404 ? false : Promise.reject(error)));
+  const isOwner = key === sessionStorage.getItem(KEY) || (proofId ? await seesProof() : !hasKey());
   sessionStorage.setItem(KEY, key);
+  return !isOwner;
 }
 
 /** Returns the options with which the verifier downloads from this server. */
 export const serverOptions = () => ({ server: `${location.origin}/v1`, apiKey: sessionStorage.getItem(KEY) ?? undefined });
 
-async function request(path, options = {}) {
-  const key = sessionStorage.getItem(KEY);
+async function request(path, options = {}, key = sessionStorage.getItem(KEY)) {
   const headers = { ...options.headers, ...(key ? { authorization: `Bearer ${key}` } : {}) };
   let response;
   try {
     response = await fetch(path, { ...options, headers });
   } catch (error) {
     if (options.signal?.aborted) throw error;
-    throw new RequestError(0, "Cannot reach the server. Is `obelysk serve` still running?");
+    throw new RequestError(0, UNREACHABLE);
   }
   if (response.ok && OTHER_CHARSET.test(response.headers.get("content-type") ?? "")) {
     throw new RequestError(response.status, "The server's response names another charset than UTF-8.");
   }
   if (response.ok) return response;
+  // The server's own message is about headers.
+  if (response.status === 401) throw new RequestError(401, key ? "The server refuses this API key. It may be mistyped, expired or revoked." : "This server requires an API key.");
   const failure = await response.json().catch(() => ({}));
   throw new RequestError(response.status, failure.error?.message ?? `${response.status} ${response.statusText}`);
 }
 
-export const json = async (path) => (await request(path)).json();
-export const bytes = async (path) => new Uint8Array(await (await request(path)).arrayBuffer());
-
-/** Sends a streaming request. Returns its server-sent events, and the id of its proof, which is known before the answer. */
-export async function stream(path, body, signal) {
-  const headers = { "content-type": "application/json" };
-  const response = await request(path, { method: "POST", headers, body: JSON.stringify(body), signal });
-  return { proofId: response.headers.get("x-obelysk-proof-id"), events: eventsOf(response) };
+export async function bytes(path, options) {
+  const response = await request(path, options);
+  return new Uint8Array(await response.arrayBuffer().catch(() => Promise.reject(new RequestError(0, UNREACHABLE))));
 }
 
-async function* eventsOf(response) {
+export const json = async (path, options) => JSON.parse(new TextDecoder().decode(await bytes(path, options)));
+
+/**
+ * Sends a streaming request. Returns its server-sent events, and the id of its proof, which is known before the answer.
+ * `received.text` collects the stream with its signature, for a run file.
+ */
+export async function stream(path, body, signal) {
+  const headers = { "content-type": "application/json" };
+  const response = await request(`${path}?signed=true`, { method: "POST", headers, body: JSON.stringify(body), signal });
+  const received = { text: "" };
+  return { proofId: response.headers.get("x-obelysk-proof-id"), events: eventsOf(response, received), received };
+}
+
+async function* eventsOf(response, received) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let text = "";
   for (;;) {
     const { value, done } = await reader.read();
     if (done) return;
+    received.text += value;
     const lines = (text + value).split("\n");
     text = lines.pop();
     for (const line of lines.filter((line) => line.startsWith("data: "))) {
@@ -78,17 +114,28 @@ async function* eventsOf(response) {
 /** Returns the states of the latest proofs. */
 export const latestProofs = async () => (await json(`/v1/proofs?${PROOF_FORMS}`)).data;
 
+/** Returns the present state of a proof. */
+export const proofState = (id) => patiently(() => json(`/v1/proofs/${encodeURIComponent(id)}?${PROOF_FORMS}`));
+
 /** Downloads a proof's file. */
 export const proofFile = (id, { compressed = false } = {}) =>
   patiently(() => bytes(`/v1/proofs/${encodeURIComponent(id)}/proof.obk?${compressed ? COMPRESSED_FORM : PROOF_FORMS}`));
 
-/** Repeats a request for a proof while the server cannot be reached. */
-async function patiently(send) {
+/** Names a proof's file by its state. The files of a chat sort in the order in which to verify them, and each names its parent's checkpoint. */
+export function proofFileName({ id, continued }) {
+  if (!continued?.checkpoint) return `${id}.obk`;
+  const short = (checkpoint) => String(checkpoint).slice(0, 8);
+  const parent = continued.parent ? `-after-${short(continued.parent.checkpoint)}` : "";
+  return `from-token-${String(continued.inherited_tokens).padStart(5, "0")}-${short(continued.checkpoint)}${parent}.obk`;
+}
+
+/** Repeats a request for a proof, or for a file that verifying needs, while the server cannot be reached. */
+export async function patiently(send) {
   for (let retries = 0; ; retries++) {
     try {
       return await send();
     } catch (error) {
-      if (retries === PROOF_RETRIES || ![0, 502, 503, 504].includes(error.status)) throw error;
+      if (retries === PROOF_RETRIES || !AWAY_STATUSES.includes(error.status)) throw error;
     }
     await new Promise((resolve) => setTimeout(resolve, 1000 * POLL_SECONDS));
   }
@@ -103,7 +150,7 @@ export async function* proofStates(id, { compressed = false, demands = false } =
     let state = await patiently(() => json(path));
     if (mayDemand && ["not_asked", "expired"].includes(state.state)) {
       mayDemand = false;
-      state = await (await request(path, { method: "POST", headers: { "content-type": "application/json" } })).json();
+      state = await patiently(() => json(path, { method: "POST", headers: { "content-type": "application/json" } }));
     }
     yield state;
     if (!["answering", "queued", "proving"].includes(state.state)) return;

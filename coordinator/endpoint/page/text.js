@@ -73,7 +73,7 @@ export class AnswerText {
     if (!tag) return this.#addText(parent, { start, end }, upcomingMarks);
     const built = element(tag, { ...(className && { className }), ...(href && { href, ...LINK }) });
     for (const child of children) this.#build(built, child, upcomingMarks);
-    parent.append(built);
+    parent.append(tag === "table" ? element("div", { className: "scrolling", tabIndex: 0, role: "group", ariaLabel: "Table" }, built) : built);
   }
 
   /** Pieces come in the order of the text, so `upcomingMarks` is a stack with the next mark on top. */

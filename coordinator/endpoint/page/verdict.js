@@ -19,6 +19,14 @@ export function otherModel(modelId, name) {
   return { tone: "caution", label: "Not verified: for another model", summary, facts: [{ name: "Named model id", value: modelId }] };
 }
 
+/** Adds the server's name for the model to a verdict that states a model id. */
+export function withModelName(verdict, name) {
+  const at = verdict.facts.findIndex((fact) => fact.name === "Model id");
+  if (at < 0) return verdict;
+  const facts = verdict.facts.toSpliced(at, 0, { name: "Model", value: `${name}, as this server names it` });
+  return { ...verdict, facts, model: `${name} · ${verdict.facts[at].value.slice(0, 8)}` };
+}
+
 const sentence = (text) => `${text.replace(/^the /, "The ").replace(/\.$/, "")}.`;
 const count = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
 

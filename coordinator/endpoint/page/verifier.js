@@ -1,5 +1,5 @@
 // Downloads a model's registration and files, and passes proofs to the worker that verifies them.
-import { bytes, serverOptions } from "./server.js";
+import { bytes, patiently, RequestError, serverOptions } from "./server.js";
 import { MODEL_FILES } from "./verify/index.js";
 
 const worker = new Worker("/assets/worker.js", { type: "module" });
@@ -21,18 +21,40 @@ async function downloadModel(name) {
   return { registration, files: Object.fromEntries(MODEL_FILES.map((file, i) => [file, contents[i]])) };
 }
 
-/**
- * Verifies a proof and its texts or, with `exchange`, a whole response.
- * Returns `{ accepted }`, or `{ reason, judged, inexact, namedModelId }`, where `judged` means rejected.
- */
-export async function verify(name, proof, options, exchange) {
-  if (!models.has(name)) models.set(name, downloadModel(name));
-  const model = await models.get(name).catch((error) => {
+function modelOf(name) {
+  if (!models.has(name)) models.set(name, patiently(() => downloadModel(name)));
+  return models.get(name).catch((error) => {
     models.delete(name);
     throw error;
   });
+}
+
+/** Gives the worker a task, and returns its outcome. */
+async function perform(task) {
   const number = ++requestCount;
   const result = new Promise((resolve) => pending.set(number, resolve));
-  worker.postMessage({ number, name, ...model, proof, options, exchange, source: serverOptions() });
-  return Promise.race([result, workerFailure]);
+  worker.postMessage({ number, ...task });
+  const outcome = await Promise.race([result, workerFailure]);
+  if (outcome.failedStatus !== undefined) throw new RequestError(outcome.failedStatus, outcome.reason);
+  return outcome;
+}
+
+/**
+ * Verifies a proof and its texts or, with `exchange`, a whole response.
+ * Returns `{ accepted }`, or `{ reason, judged, inexact, namedModelId }`, where `judged` means rejected.
+ * Throws a `RequestError` if a download fails.
+ */
+export async function verify(name, proof, options, exchange) {
+  return perform({ name, ...(await modelOf(name)), proof, options, exchange, source: serverOptions() });
+}
+
+/** Verifies a run file. Returns `{ verdict }`, accepted or not, or `{ reason, judged }` if the whole file is refused. */
+export const verifyRun = (runFile, modelId, options) => perform({ runFile, modelId, options });
+
+/** Returns the bytes of a run file with the files of this model. */
+export async function writeRun(name, run) {
+  const { registration, files } = await modelOf(name);
+  const { file, reason } = await perform({ run, files: { ...files, "registered.obr": registration } });
+  if (!file) throw new Error(`The chat cannot be saved: ${reason}`);
+  return file;
 }

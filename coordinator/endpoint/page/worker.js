@@ -1,5 +1,5 @@
 // Verifies proofs in a web worker, so that the page stays responsive.
-import { createVerifier, verifyResponse } from "/assets/verify/index.js";
+import { createVerifier, verifyResponse, verifyRun, writeRun } from "/assets/verify/index.js";
 
 const verifiers = new Map();
 /** The checkpoints of the proofs that this worker has verified. They are not stored, so a reload trusts nothing. */
@@ -29,7 +29,18 @@ function verifyTurn({ request, chunks, modelId }, proof, options, source) {
   return run({ ...source, proofs: [proof] }).catch((error) => (error.name === "NeedsCheckpoint" ? run(source) : Promise.reject(error)));
 }
 
-self.onmessage = async ({ data: { number, name, registration, files, proof, options, exchange, source } }) => {
+/** Writes or verifies a run file. */
+async function handleRun({ number, run, files, runFile, modelId, options }) {
+  try {
+    self.postMessage({ number, ...(run ? { file: await writeRun(run, { files }) } : { verdict: await verifyRun(runFile, modelId, options) }) });
+  } catch (error) {
+    self.postMessage({ number, verdict: error.verdict, reason: error.message, judged: error.name === "Rejected" });
+  }
+}
+
+self.onmessage = ({ data }) => (data.run || data.runFile ? handleRun(data) : handleProof(data));
+
+async function handleProof({ number, name, registration, files, proof, options, exchange, source }) {
   let verifier;
   try {
     verifier = exchange ? undefined : await verifierOf(name, registration, files);
@@ -42,6 +53,7 @@ self.onmessage = async ({ data: { number, name, registration, files, proof, opti
     self.postMessage({ number, accepted: { ...accepted, proofBytes: proof.length, seconds: (performance.now() - from) / 1000 } });
   } catch (error) {
     verifiers.delete(name);
-    self.postMessage({ number, reason: error.message, judged: error.name === "Rejected", inexact: error.inexact, namedModelId: otherModelId(verifier, proof) });
+    const failedStatus = error.name === "RequestFailed" ? (error.status ?? 0) : undefined;
+    self.postMessage({ number, failedStatus, reason: error.message, judged: error.name === "Rejected", inexact: error.inexact, namedModelId: otherModelId(verifier, proof) });
   }
-};
+}

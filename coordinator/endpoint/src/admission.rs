@@ -2,7 +2,7 @@
 //! local clients are admitted, and foreign web pages open in a local browser are blocked.
 
 use crate::error::ApiError;
-use crate::keys::{KeyEntry, KeyFile, hash};
+use crate::keys::{KeyEntry, KeyFile, Quotas, hash};
 use crate::service::Service;
 use axum::extract::{Request, State};
 use axum::http::header::{
@@ -35,6 +35,11 @@ impl Caller {
         self.0.as_ref().map_or("", |key| &key.id)
     }
 
+    /// Whether the client has an operator's key.
+    pub(crate) fn is_operator(&self) -> bool {
+        self.0.as_ref().is_some_and(|key| key.operator)
+    }
+
     /// Whether this client may use the model.
     #[must_use]
     pub fn may_use(&self, model: &str) -> bool {
@@ -48,7 +53,7 @@ impl Caller {
 struct KeyCache {
     keys: BTreeMap<String, Arc<KeyEntry>>,
     /// The quotas, by key id.
-    monthly_tokens: BTreeMap<String, u64>,
+    quotas: BTreeMap<String, Quotas>,
     /// Whether keys have ever been loaded. It stays set, so that deleting the key file does not
     /// disable authentication.
     auth_required: bool,
@@ -108,7 +113,7 @@ impl Authenticator {
         }
     }
 
-    /// Returns the entry of an active key. It checks the file for changes first, so a key works as
+    /// Returns the entry of an active key that is no operator's. It checks the file for changes first, so a key works as
     /// soon as it is created, and no longer once it is revoked.
     ///
     /// # Errors
@@ -118,12 +123,21 @@ impl Authenticator {
         Ok(cache
             .keys
             .get(&hash(key))
-            .filter(|key| key.is_active())
+            .filter(|key| key.is_active() && !key.operator)
             .cloned())
     }
 
+    fn cache(&self) -> MutexGuard<'_, KeyCache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes the next request read the key file, which this process has changed.
+    pub(crate) fn expire_cache(&self) {
+        self.cache().last_check = None;
+    }
+
     fn refreshed_cache(&self, max_age: Duration) -> Result<MutexGuard<'_, KeyCache>, ApiError> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache();
         if cache
             .last_check
             .is_none_or(|(checked_at, _)| checked_at.elapsed() >= max_age)
@@ -140,12 +154,13 @@ impl Authenticator {
                     tracing::error!(%error, "cannot read the API key file; rejecting all requests");
                     ApiError::internal("the server cannot read its keys: its log says why")
                 };
-                let content = self.file.read_content().map_err(unreadable_error)?;
-                cache.monthly_tokens = content.monthly_tokens;
-                cache.keys = content
-                    .keys
+                let keys = self.file.read_with_quotas().map_err(unreadable_error)?;
+                cache.quotas = (keys.iter())
+                    .map(|(key, quotas)| (key.id.clone(), *quotas))
+                    .collect();
+                cache.keys = keys
                     .into_iter()
-                    .map(|key| (key.sha256.clone(), Arc::new(key)))
+                    .map(|(key, _)| (key.sha256.clone(), Arc::new(key)))
                     .collect();
                 cache.auth_required |= !cache.keys.is_empty();
             }
@@ -155,7 +170,7 @@ impl Authenticator {
     }
 
     /// Identifies the client from its API key. `rate_limited` is set for inference requests;
-    /// fetching proofs does not count against the limit.
+    /// demanding and fetching proofs does not count against the limit.
     fn authenticate(&self, headers: &HeaderMap, rate_limited: bool) -> Result<Caller, ApiError> {
         let unauthorised = |text: &str| {
             Err(ApiError::new(
@@ -188,16 +203,29 @@ impl Authenticator {
         Ok(Caller(Some(key)))
     }
 
-    /// Counts a request against its key's limit, although its method is one that is free.
+    /// Counts a request against its key's limit, although its route is one that is free.
     pub(crate) fn count_request(&self, caller: &Caller) -> Result<(), ApiError> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache();
         (caller.0.as_ref()).map_or(Ok(()), |key| cache.count_request(key))
     }
 
-    /// Returns the quota of a key that has just been authenticated.
-    pub(crate) fn monthly_tokens(&self, key_id: &str) -> Option<u64> {
-        let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        cache.monthly_tokens.get(key_id).copied()
+    /// Returns the quotas of a key that has just been authenticated.
+    pub(crate) fn quotas(&self, key_id: &str) -> Quotas {
+        self.cache().quotas.get(key_id).copied().unwrap_or_default()
+    }
+
+    /// Returns the number of keys that can ask for answers.
+    pub(crate) fn buyer_count(&self) -> usize {
+        let cache = self.cache();
+        let keys = cache.keys.values();
+        keys.filter(|key| key.is_active() && !key.operator).count()
+    }
+
+    /// Returns the name of every key, by its id.
+    pub(crate) fn key_names(&self) -> BTreeMap<String, String> {
+        let cache = self.cache();
+        let keys = cache.keys.values();
+        keys.map(|key| (key.id.clone(), key.name.clone())).collect()
     }
 
     /// Whether clients need an API key.
@@ -223,9 +251,12 @@ pub async fn admit(
     }
     let admission = if origin_allowed {
         reject_cross_site(&service, &request).and_then(|()| {
+            // The answer of a demand was given, and a buyer at its limit could otherwise never check it.
+            let is_demand = request.uri().path().starts_with("/v1/proofs/");
+            let is_counted = request.method() == Method::POST && !is_demand;
             service
                 .authenticator
-                .authenticate(request.headers(), request.method() == Method::POST)
+                .authenticate(request.headers(), is_counted)
         })
     } else {
         let text =
@@ -329,12 +360,12 @@ fn with_cors_headers(mut response: Response, origin: Option<HeaderValue>) -> Res
                  x-stainless-retry-count, x-stainless-runtime, x-stainless-runtime-version, \
                  x-stainless-timeout, x-stainless-helper-method, x-stainless-helper, \
                  x-api-key, anthropic-version, anthropic-beta, \
-                 anthropic-dangerous-direct-browser-access",
+                 anthropic-dangerous-direct-browser-access, x-request-id",
             ),
         );
         headers.insert(
             ACCESS_CONTROL_EXPOSE_HEADERS,
-            HeaderValue::from_static("x-obelysk-proof-id, x-request-id"),
+            HeaderValue::from_static("x-obelysk-proof-id, x-request-id, request-id"),
         );
         headers.append(VARY, HeaderValue::from_static("origin"));
     }

@@ -18,7 +18,7 @@ use crate::shared::Replica;
 use crate::slots::SlotGuard;
 use crate::structured::{self, MaskFailure};
 use crate::token_limit::TokenLimit;
-use crate::usage::MonthlyUsage;
+use crate::usage::Charge;
 use group::{AnswerGroup, EndedAnswer};
 use obelysk_net::identity::unix_now;
 use obelysk_net::service::masks::MaskSource;
@@ -88,7 +88,6 @@ pub struct AnswerRecorder {
     /// The proof queue.
     pub proofs: Arc<Proofs>,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) usage: Arc<MonthlyUsage>,
     /// Set if several servers share the log.
     pub(crate) shared: Option<Arc<Replica>>,
 }
@@ -100,6 +99,8 @@ pub struct AnswerOptions {
     /// Whether they are to be proved.
     pub prove: bool,
     pub limit: TokenLimit,
+    /// Becomes true when the server stops, and its grace has passed.
+    pub must_end: watch::Sender<bool>,
 }
 
 /// What a request holds until its answers are logged.
@@ -281,9 +282,9 @@ impl AnswerRecorder {
     /// # Errors
     /// The log cannot be written. In that case nothing is billed, and no proof is queued.
     pub async fn record(&self, mut records: Vec<Record>, bill: Bill) -> Result<(), ApiError> {
-        let Some(key) = records.first().map(|record| record.answer.key.clone()) else {
+        if records.is_empty() {
             return Ok(());
-        };
+        }
         bill.charge(&mut records);
         let Ok(entries) = self.log.append_all(records.clone()).await else {
             for record in &records {
@@ -298,7 +299,12 @@ impl AnswerRecorder {
         }
         // A shared log has shown the answers to every server alike, also to this one.
         if self.shared.is_none() {
-            self.usage.add(&key, unix_now(), bill.tokens());
+            let Answer { key, model, .. } = &records[0].answer;
+            let charge = Charge {
+                unix_s: unix_now(),
+                usage: bill.into(),
+            };
+            self.proofs.usage.add(key, &hex::encode(model), charge);
             for (record, entry) in records.into_iter().zip(entries) {
                 let sequence = record.answer.sequence();
                 let Answer { id, ids, prove, .. } = record.answer;
@@ -332,6 +338,7 @@ impl Generation {
                 ..Record::new(self.answer, self.options.requester)
             },
             chunk: outcome.unwrap_or_else(Chunk::Failed),
+            cached_tokens: self.cached_tokens,
             timer: self.timer,
         }
     }
@@ -422,6 +429,7 @@ impl Generation {
         };
         let mut events = completer.stream(request, masks);
         let mut has_failed = self.has_failed.subscribe();
+        let mut must_end = self.options.must_end.subscribe();
         let mut ids = Vec::new();
         let max_candidates = max_candidates(self.decoding.constraint.is_some());
         let mut candidates = 0;
@@ -430,6 +438,7 @@ impl Generation {
                 event = events.next() => event.unwrap_or_else(|| Err(thread_stopped_error())),
                 () = sender.closed() => return Ok(ids),
                 _ = has_failed.wait_until(|has_failed| *has_failed) => return Ok(ids),
+                _ = must_end.wait_until(|must_end| *must_end) => Err(ApiError::server_stopping()),
             };
             let is_first = self.answer.ids.len() == prompt_tokens;
             let token = match event {

@@ -9,7 +9,6 @@
 use data_encoding::BASE64;
 use obelysk_protocol::transcript::Digest;
 use obelysk_response::receipt::{self, TEXT_SIGNATURE};
-use ring::digest::{SHA256, digest};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use std::fmt;
 use std::str::FromStr;
@@ -20,8 +19,6 @@ const TIMESTAMPED_SIGNATURE: u8 = 4;
 const SIGNATURE_PREFIX: &str = "\u{2014} ";
 /// Prefix of the message that a timestamped signature signs.
 const COSIGNATURE_HEADER: &str = "cosignature/v1\ntime ";
-/// Prefix of log names.
-const NAME_PREFIX: &str = "obelysk.log/";
 /// Size limit, far above any real checkpoint even with third-party signatures.
 const MAX_CHECKPOINT_BYTES: usize = 64 << 10;
 
@@ -60,13 +57,10 @@ pub enum CheckpointError {
 impl LogKey {
     /// Creates a log key. The name is derived from the public key.
     fn new(public: [u8; 32]) -> Self {
-        let name = format!(
-            "{NAME_PREFIX}{}",
-            hex::encode(&digest(&SHA256, &public).as_ref()[..8])
-        );
+        let public_key = receipt::LogKey::from_bytes(public);
         Self {
-            name,
-            public_key: receipt::LogKey::from_bytes(public),
+            name: public_key.log_name(),
+            public_key,
         }
     }
 
@@ -155,14 +149,7 @@ impl LogKey {
 
 impl fmt::Display for LogKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let key = [&[TEXT_SIGNATURE], &self.public_key.to_bytes()[..]].concat();
-        write!(
-            f,
-            "{}+{}+{}",
-            self.name,
-            hex::encode(self.key_id(TEXT_SIGNATURE)),
-            BASE64.encode(&key)
-        )
+        f.write_str(&self.public_key.to_named(&self.name))
     }
 }
 

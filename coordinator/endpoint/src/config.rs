@@ -5,6 +5,10 @@ use serde::{Deserialize, Deserializer};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::time::Duration;
+
+/// The default time that running requests get to finish when a server stops.
+pub const SHUTDOWN_GRACE: Duration = Duration::from_secs(30);
 
 /// Selects the answers that are proved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -74,6 +78,8 @@ impl TryFrom<String> for SamplingSetting {
 pub struct EndpointConfig {
     /// Models to serve, unless the command line names others.
     pub models: Vec<String>,
+    /// Further names of the models, each as `NAME` or `MODEL=NAME`.
+    pub served_model_names: Vec<String>,
     /// TCP address to listen on.
     pub listen: SocketAddr,
     /// Path of the TLS certificate chain. Empty disables TLS.
@@ -118,6 +124,8 @@ pub struct EndpointConfig {
     pub max_proof_bytes: u64,
     /// Whether clients can demand compressed proofs.
     pub compress: bool,
+    /// Seconds that running answers get to finish when the server stops.
+    pub shutdown_grace_s: u64,
     /// The address of the port for monitoring; empty for none.
     pub metrics_listen: String,
     /// The bucket in which several servers share their state; empty for none.
@@ -139,6 +147,7 @@ impl Default for EndpointConfig {
     fn default() -> Self {
         Self {
             models: Vec::new(),
+            served_model_names: Vec::new(),
             listen: ([127, 0, 0, 1], 8000).into(),
             tls_cert: PathBuf::new(),
             tls_key: PathBuf::new(),
@@ -159,6 +168,7 @@ impl Default for EndpointConfig {
             max_proof_delay_s: 0,
             max_proof_bytes: 0,
             compress: false,
+            shutdown_grace_s: SHUTDOWN_GRACE.as_secs(),
             metrics_listen: String::new(),
             shared: String::new(),
             shared_key: PathBuf::new(),

@@ -65,7 +65,7 @@ pub async fn serve(
     tokio::spawn(async move {
         // The stop signal is never sent.
         let (_stop, stopped) = watch::channel(false);
-        accept_connections(listener, None, router, stopped).await;
+        accept_connections(listener, None, router, stopped, Duration::ZERO).await;
     });
     Ok(url)
 }

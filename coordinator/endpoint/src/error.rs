@@ -90,6 +90,15 @@ impl ApiError {
         }
     }
 
+    /// Creates the error of an answer that a shutdown has cut off.
+    pub(crate) fn server_stopping() -> Self {
+        let text = "the server stopped before this answer was complete: send the request again";
+        Self {
+            retry_after_s: Some(1),
+            ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_stopping", text)
+        }
+    }
+
     /// Creates a 500 error, for a bug or for files that were damaged while the server is running.
     #[must_use]
     pub fn internal(message: impl std::fmt::Display) -> Self {

@@ -7,19 +7,26 @@ use obelysk_files::{Access, FileLock};
 use obelysk_net::identity::{IdentityError, private_folder, read_private, unix_now, write_private};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// Prefix of every key, so that secret scanners can recognise it.
 const PREFIX: &str = "obk-";
 const FILE_NAME: &str = "keys.toml";
-const FORMAT: &str = "obelysk.keys/1";
+const FORMAT_1: &str = "obelysk.keys/1";
+/// The format of a file with an operator's key or a quota of proved tokens. A reader of format 1 would take the
+/// former for a buyer's key, and drop the latter.
+const FORMAT_2: &str = "obelysk.keys/2";
 /// Size limit of the key file, enough for a few thousand keys.
 const MAX_BYTES: u64 = 1 << 20;
 /// Number of attempts to change shared keys, each of which fails only if another command succeeds.
 const MAX_UPDATE_TRIES: usize = 32;
 /// Maximum length of a key's name, in characters.
 const MAX_NAME_CHARS: usize = 64;
+
+/// TOML has no larger integers.
+const MAX_INTEGER: u64 = i64::MAX as u64;
 
 /// An error while reading or changing API keys.
 #[derive(Debug, thiserror::Error)]
@@ -44,6 +51,12 @@ pub enum KeysError {
          has"
     )]
     Name(String),
+    /// The file at this path has no room for the change.
+    #[error(
+        "{} would exceed its limit of {MAX_BYTES} bytes, so nothing was changed; delete the entries of \
+         revoked and expired keys from it", .0.display()
+    )]
+    Full(PathBuf),
     /// The system's random number generator failed.
     #[error("the system has no randomness")]
     Randomness,
@@ -72,6 +85,9 @@ pub struct KeyEntry {
     /// Whether it was revoked.
     #[serde(default)]
     pub revoked: bool,
+    /// Whether it is an operator's, which creates keys and reads their usage, and gets no answers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub operator: bool,
 }
 
 impl KeyEntry {
@@ -80,30 +96,87 @@ impl KeyEntry {
     pub fn is_active(&self) -> bool {
         !self.revoked && (self.expires_unix_s == 0 || self.expires_unix_s > unix_now())
     }
+
+    /// Returns `open`, `expired` or `revoked`.
+    #[must_use]
+    pub fn state(&self) -> &'static str {
+        match self {
+            key if key.revoked => "revoked",
+            key if !key.is_active() => "expired",
+            _ => "open",
+        }
+    }
+
+    /// Describes the key, without its hash, for the commands and the operator's routes.
+    #[must_use]
+    pub fn json(&self, quotas: Quotas) -> Value {
+        json!({
+            "id": self.id, "name": self.name, "state": self.state(), "operator": self.operator, "models": self.models,
+            "created_unix_s": self.created_unix_s, "expires_unix_s": (self.expires_unix_s > 0).then_some(self.expires_unix_s),
+            "per_minute": (self.per_minute > 0).then_some(self.per_minute),
+            "monthly_tokens": quotas.monthly_tokens, "monthly_proved_tokens": quotas.monthly_proved_tokens,
+        })
+    }
+}
+
+/// A key's limits for a calendar month in UTC. `None` means unlimited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Quotas {
+    /// The limit on prompt and completion tokens.
+    pub monthly_tokens: Option<u64>,
+    /// The limit on proved and compressed tokens.
+    pub monthly_proved_tokens: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct KeyFileContent {
     format: String,
     #[serde(default)]
-    pub(crate) keys: Vec<KeyEntry>,
+    keys: Vec<KeyEntry>,
     /// The quotas of prompt and completion tokens, by key id.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) monthly_tokens: BTreeMap<String, u64>,
+    monthly_tokens: BTreeMap<String, u64>,
+    /// Those of proved and compressed tokens.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    monthly_proved_tokens: BTreeMap<String, u64>,
 }
 
 impl KeyFileContent {
-    fn set_monthly_tokens(&mut self, id: &str, quota: Option<u64>) {
-        match quota {
-            // TOML has no larger integers.
-            Some(quota) => (self.monthly_tokens).insert(id.to_owned(), quota.min(i64::MAX as u64)),
-            None => self.monthly_tokens.remove(id),
-        };
+    fn lowest_format(&self) -> &'static str {
+        if self.monthly_proved_tokens.is_empty() && !self.keys.iter().any(|key| key.operator) {
+            FORMAT_1
+        } else {
+            FORMAT_2
+        }
     }
 
-    /// Returns the newest unrevoked key with this id or name.
+    fn quotas(&self, id: &str) -> Quotas {
+        Quotas {
+            monthly_tokens: self.monthly_tokens.get(id).copied(),
+            monthly_proved_tokens: self.monthly_proved_tokens.get(id).copied(),
+        }
+    }
+
+    fn set_quotas(&mut self, id: &str, quotas: Quotas) {
+        for (table, quota) in [
+            (&mut self.monthly_tokens, quotas.monthly_tokens),
+            (
+                &mut self.monthly_proved_tokens,
+                quotas.monthly_proved_tokens,
+            ),
+        ] {
+            match quota {
+                Some(quota) => table.insert(id.to_owned(), quota.min(MAX_INTEGER)),
+                None => table.remove(id),
+            };
+        }
+    }
+
+    /// Returns the newest unrevoked key with this id or name. A buyer may have chosen the name, so one that is
+    /// another key's id never counts.
     fn find(&mut self, id_or_name: &str) -> Result<&mut KeyEntry, KeysError> {
-        let is_named = |key: &KeyEntry| key.id == id_or_name || key.name == id_or_name;
+        let is_id = self.keys.iter().any(|key| key.id == id_or_name);
+        let is_named = |key: &KeyEntry| id_or_name == if is_id { &key.id } else { &key.name };
         let key = (self.keys.iter_mut()).rfind(|key| !key.revoked && is_named(key));
         key.ok_or_else(|| KeysError::Unknown(id_or_name.to_owned()))
     }
@@ -120,8 +193,10 @@ pub struct NewKey {
     pub models: Vec<String>,
     /// Maximum number of requests per minute; 0 means unlimited.
     pub per_minute: u32,
-    /// The quota of prompt and completion tokens; `None` means unlimited.
-    pub monthly_tokens: Option<u64>,
+    /// Its monthly limits.
+    pub quotas: Quotas,
+    /// Whether it is an operator's key.
+    pub is_operator: bool,
 }
 
 /// The API key file in a server's state folder.
@@ -163,27 +238,30 @@ impl KeyFile {
         Ok(self.read_content()?.keys)
     }
 
-    /// Returns the monthly quotas of tokens, by key id.
+    /// Like [`Self::read`], but gives each key with its quotas.
     ///
     /// # Errors
     /// As [`Self::read`].
-    pub fn monthly_tokens(&self) -> Result<BTreeMap<String, u64>, KeysError> {
-        Ok(self.read_content()?.monthly_tokens)
+    pub fn read_with_quotas(&self) -> Result<Vec<(KeyEntry, Quotas)>, KeysError> {
+        let content = self.read_content()?;
+        let with_quotas = |key: &KeyEntry| (key.clone(), content.quotas(&key.id));
+        Ok(content.keys.iter().map(with_quotas).collect())
     }
 
-    /// Sets or removes the monthly quota of the key with this id or name.
+    /// Changes the quotas of the key with this id or name, and returns it with them.
     ///
     /// # Errors
     /// As [`Self::revoke`].
-    pub fn set_monthly_tokens(
+    pub fn change_quotas(
         &self,
         id_or_name: &str,
-        quota: Option<u64>,
-    ) -> Result<KeyEntry, KeysError> {
+        change: impl Fn(Quotas) -> Quotas,
+    ) -> Result<(KeyEntry, Quotas), KeysError> {
         self.update(|content| {
             let key = content.find(id_or_name)?.clone();
-            content.set_monthly_tokens(&key.id, quota);
-            Ok(key)
+            let quotas = change(content.quotas(&key.id));
+            content.set_quotas(&key.id, quotas);
+            Ok((key, quotas))
         })
     }
 
@@ -201,9 +279,10 @@ impl KeyFile {
         let content = match read_private(&self.path, MAX_BYTES)? {
             Some(bytes) => self.parse(&bytes)?,
             None => KeyFileContent {
-                format: FORMAT.to_owned(),
+                format: FORMAT_1.to_owned(),
                 keys: Vec::new(),
                 monthly_tokens: BTreeMap::new(),
+                monthly_proved_tokens: BTreeMap::new(),
             },
         };
         Ok((content, None))
@@ -217,7 +296,7 @@ impl KeyFile {
         let text = obelysk_files::decode_text(bytes).map_err(|error| invalid(error.to_string()))?;
         let content: KeyFileContent =
             toml::from_str(&text).map_err(|error| invalid(error.message().to_owned()))?;
-        if content.format == FORMAT {
+        if [FORMAT_1, FORMAT_2].contains(&content.format.as_str()) {
             Ok(content)
         } else {
             Err(invalid(format!("its format is {}", content.format)))
@@ -232,7 +311,7 @@ impl KeyFile {
         // One write, so that no server ever knows the key without its quota.
         self.update(|content| {
             let (secret, entry) = add_key(&mut content.keys, options.clone())?;
-            content.set_monthly_tokens(&entry.id, options.monthly_tokens);
+            content.set_quotas(&entry.id, options.quotas);
             Ok((secret, entry))
         })
     }
@@ -285,6 +364,7 @@ impl KeyFile {
         for _ in 0..MAX_UPDATE_TRIES {
             let (mut content, version) = self.read_versioned()?;
             let outcome = change(&mut content)?;
+            content.format = content.lowest_format().to_owned();
             let text = self.encode(&content)?;
             let Some(store) = &self.shared else {
                 write_private(&self.path, text.as_bytes())?;
@@ -322,13 +402,7 @@ impl KeyFile {
         })?;
         // A larger file could not be read again, so the server would reject every key.
         if text.len() as u64 > MAX_BYTES {
-            return Err(KeysError::File(IdentityError::File {
-                path: self.path.display().to_string(),
-                cause: format!(
-                    "it would exceed its limit of {MAX_BYTES} bytes, so nothing was changed; \
-                     delete the entries of revoked and expired keys from it"
-                ),
-            }));
+            return Err(KeysError::Full(self.path.clone()));
         }
         Ok(text)
     }
@@ -361,10 +435,11 @@ fn add_key(keys: &mut Vec<KeyEntry>, options: NewKey) -> Result<(String, KeyEntr
         created_unix_s: unix_now(),
         expires_unix_s: options
             .ttl_s
-            .map_or(0, |ttl| unix_now().saturating_add(ttl)),
+            .map_or(0, |ttl| unix_now().saturating_add(ttl).min(MAX_INTEGER)),
         models: options.models,
         per_minute: options.per_minute,
         revoked: false,
+        operator: options.is_operator,
     };
     keys.push(entry.clone());
     Ok((secret, entry))
@@ -444,6 +519,46 @@ mod tests {
             hash("abc"),
             "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
         );
+    }
+
+    #[test]
+    fn a_name_does_not_capture_another_keys_id() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = KeyFile::in_folder(&folder.path().join("state"));
+        let create = |name: &str| {
+            let options = NewKey {
+                name: name.to_owned(),
+                ..NewKey::default()
+            };
+            file.create(options).unwrap().1
+        };
+        let first = create("first");
+        create(&first.id);
+        assert_eq!(file.revoke(&first.id).unwrap().name, "first");
+        assert!(matches!(file.renew(&first.id), Err(KeysError::Unknown(_))));
+    }
+
+    #[test]
+    fn only_an_operator_or_a_quota_of_proved_tokens_needs_format_2() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = KeyFile::in_folder(&folder.path().join("state"));
+        let format = || file.read_content().unwrap().format;
+        let mut options = NewKey {
+            name: "buyer".to_owned(),
+            ..NewKey::default()
+        };
+        options.quotas.monthly_proved_tokens = Some(1);
+        file.create(options).unwrap();
+        assert_eq!(format(), FORMAT_2);
+        file.change_quotas("buyer", |_| Quotas::default()).unwrap();
+        assert_eq!(format(), FORMAT_1);
+        let options = NewKey {
+            name: "shop".to_owned(),
+            is_operator: true,
+            ..NewKey::default()
+        };
+        file.create(options).unwrap();
+        assert_eq!(format(), FORMAT_2);
     }
 
     #[test]

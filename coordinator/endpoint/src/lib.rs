@@ -8,6 +8,7 @@
 
 mod adapter;
 mod admission;
+mod aliases;
 mod answers;
 pub mod audit;
 pub mod checkpoint;
@@ -25,6 +26,7 @@ pub mod log;
 mod logprobs;
 mod metrics;
 mod model;
+mod operator;
 mod page;
 pub mod proofs;
 mod rebuild;
@@ -39,6 +41,7 @@ pub mod seed;
 mod server;
 mod service;
 pub mod shared;
+mod signing;
 mod slots;
 mod structured;
 mod token_limit;
@@ -61,3 +64,4 @@ pub use server::{Endpoint, EndpointOptions};
 pub use service::ProofBudget;
 pub use token_limit::EARLIER_DEFAULT_TOKENS;
 pub use tree::Tree;
+pub use usage::{Charge, Usage};

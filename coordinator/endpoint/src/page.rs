@@ -32,7 +32,7 @@ macro_rules! file {
 const INDEX_PAGE: &[u8] = include_bytes!("../page/index.html");
 const CLUSTER_PAGE: &[u8] = include_bytes!("../page/cluster.html");
 /// Name, content type and bytes of each asset.
-const FILES: [(&str, &str, &[u8]); 18] = [
+const FILES: [(&str, &str, &[u8]); 19] = [
     file!("answer.js", SCRIPT, "../page/answer.js"),
     file!("chat.js", SCRIPT, "../page/chat.js"),
     file!("cluster.css", STYLE, "../page/cluster.css"),
@@ -42,6 +42,7 @@ const FILES: [(&str, &str, &[u8]); 18] = [
     file!("markdown.js", SCRIPT, "../page/markdown.js"),
     file!("page.css", STYLE, "../page/page.css"),
     file!("page.js", SCRIPT, "../page/page.js"),
+    file!("run.js", SCRIPT, "../page/run.js"),
     file!("server.js", SCRIPT, "../page/server.js"),
     file!("text.js", SCRIPT, "../page/text.js"),
     file!("timeline.js", SCRIPT, "../page/timeline.js"),

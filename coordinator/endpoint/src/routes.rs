@@ -5,12 +5,12 @@ use crate::error::{ApiError, json_response};
 use crate::id::{ProofId, random};
 use crate::proofs::{MAX_LISTED_PROOFS, Variant};
 use crate::receipt::Api;
-use crate::service::Service;
-use crate::{gzip, metrics, page};
+use crate::service::{MODEL_ID_PREFIX, Service};
+use crate::{gzip, metrics, operator, page, signing};
 use axum::Router;
 use axum::body::Body;
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Extension, Path, Query, Request, State};
+use axum::extract::{Extension, Path, Query, RawQuery, Request, State};
 use axum::http::header::{
     ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderName, HeaderValue,
     IF_NONE_MATCH, RANGE,
@@ -47,6 +47,14 @@ const MODEL_FILES: [&str; 9] = [
 ];
 const BINARY: &str = "application/octet-stream";
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+/// The header from which Anthropic's clients read that id.
+const ANTHROPIC_REQUEST_ID: HeaderName = HeaderName::from_static("request-id");
+/// Maximum length of a request id that the client chooses.
+const MAX_REQUEST_ID_BYTES: usize = 128;
+
+/// The id under which a request appears in the process's log output.
+#[derive(Clone)]
+struct RequestId(String);
 
 type HandlerResult = Result<Response<Body>, ApiError>;
 type ServiceState = State<Arc<Service>>;
@@ -68,12 +76,16 @@ pub fn router(service: Arc<Service>) -> Router {
         .route("/rerank", post(rerank))
         .route("/v1/rerank", post(rerank))
         .route("/v2/rerank", post(rerank))
+        .route("/tokenize", post(tokenize))
+        .route("/detokenize", post(detokenize))
         .route("/v1/proofs", get(proofs))
         .route("/v1/proofs/{id}", get(proof).post(demand_proof))
         .route("/v1/proofs/{id}/entry", get(entry))
         .route("/v1/proofs/{id}/proof.obk", get(proof_file))
         .route("/v1/usage", get(usage))
         .route("/metrics", get(metrics::on_api_port))
+        .route_layer(from_fn(operator::only_buyers))
+        .merge(operator::routes())
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)
         .layer(from_fn_with_state(service.clone(), admit))
@@ -92,26 +104,40 @@ pub fn router(service: Arc<Service>) -> Router {
 /// Gives an error the form that the clients of the request's route read.
 async fn with_errors_of_api(request: Request, next: Next) -> Response<Body> {
     let api = Api::of_route(request.uri().path()).filter(|api| api.is_translated());
+    let id = request.extensions().get::<RequestId>().cloned();
     let mut response = next.run(request).await;
     if let Some((api, error)) = api.zip(response.extensions_mut().remove::<ApiError>()) {
-        let body = error_body(api, error.status.as_u16(), &error.json());
+        let mut body = error_body(api, error.status.as_u16(), &error.json());
+        if let Some(RequestId(id)) = id.filter(|_| api == Api::Messages) {
+            body["request_id"] = id.into();
+        }
         response.headers_mut().remove(CONTENT_LENGTH);
         *response.body_mut() = Body::from(body.to_string());
     }
     response
 }
 
-/// Logs each request and adds an `x-request-id` header, so that a response can be matched with the
-/// process's log output.
-async fn with_request_id(request: Request, next: Next) -> Response<Body> {
+/// Returns the request id that a client or its gateway has chosen, if that is short and harmless in a log.
+fn given_request_id(headers: &HeaderMap) -> Option<String> {
+    let id = headers.get(REQUEST_ID)?.to_str().ok()?;
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:/=+".contains(&byte);
+    let is_valid = (1..=MAX_REQUEST_ID_BYTES).contains(&id.len()) && id.bytes().all(is_allowed);
+    is_valid.then(|| id.to_owned())
+}
+
+/// Logs each request, and gives its response the same id, so that the two can be matched.
+async fn with_request_id(mut request: Request, next: Next) -> Response<Body> {
     let method = request.method().clone();
     let path = request.uri().path().to_owned();
     let started = std::time::Instant::now();
+    let id = given_request_id(request.headers())
+        .unwrap_or_else(|| format!("req_{}", hex::encode(random::<12>().unwrap_or_default())));
+    request.extensions_mut().insert(RequestId(id.clone()));
     let mut response = next.run(request).await;
-    let id = format!("req_{}", hex::encode(random::<12>().unwrap_or_default()));
     tracing::info!(id, %method, path, status = response.status().as_u16(), ms = started.elapsed().as_millis() as u64, "request");
     if let Ok(value) = HeaderValue::from_str(&id) {
-        response.headers_mut().insert(REQUEST_ID, value);
+        response.headers_mut().insert(REQUEST_ID, value.clone());
+        response.headers_mut().insert(ANTHROPIC_REQUEST_ID, value);
     }
     response
 }
@@ -137,13 +163,14 @@ async fn models(
     State(service): ServiceState,
     Extension(caller): CallerExtension,
 ) -> Response<Body> {
-    let allowed = service
-        .models
+    let offered = service.offered_models(&caller);
+    let data = offered
         .iter()
-        .filter(|model| caller.may_use(&model.about.name));
-    json_response(
-        &json!({ "object": "list", "data": allowed.map(|model| service.model_json(model)).collect::<Vec<_>>() }),
-    )
+        .map(|(name, model)| service.model_json(name, model));
+    json_response(&json!({
+        "object": "list", "data": data.collect::<Value>(), "has_more": false,
+        "first_id": offered.first().map(|(name, _)| name), "last_id": offered.last().map(|(name, _)| name),
+    }))
 }
 
 async fn model(
@@ -151,9 +178,14 @@ async fn model(
     Extension(caller): CallerExtension,
     Path(name): Path<String>,
 ) -> HandlerResult {
-    Ok(json_response(
-        &service.model_json(service.model(&name, &caller)?),
-    ))
+    Ok(json_response(&described_model(&service, &caller, &name)?))
+}
+
+/// Returns a model's JSON. A model that is named by its id shows its own name.
+fn described_model(service: &Service, caller: &Caller, name: &str) -> Result<Value, ApiError> {
+    let model = service.model(name, caller)?;
+    let is_id = name.starts_with(MODEL_ID_PREFIX);
+    Ok(service.model_json(if is_id { &model.about.name } else { name }, model))
 }
 
 async fn model_file(
@@ -162,6 +194,11 @@ async fn model_file(
     Path((name, file)): Path<(String, String)>,
     headers: HeaderMap,
 ) -> HandlerResult {
+    // Not every client escapes the slash in an alias such as `acme/Model-7B`.
+    let alias = format!("{name}/{file}");
+    if service.aliases.iter().any(|it| it.name == alias) {
+        return Ok(json_response(&described_model(&service, &caller, &alias)?));
+    }
     let model = service.model(&name, &caller)?;
     // The model id does not cover this file. Verifiers compare it with their model key.
     let key_list = service.recorder.proofs.key_list(&model.id);
@@ -195,19 +232,19 @@ async fn model_file(
 async fn chat(
     State(service): ServiceState,
     Extension(caller): CallerExtension,
+    RawQuery(query): RawQuery,
     body: Body,
 ) -> HandlerResult {
-    service.handle_request(&caller, Api::Chat, body).await
+    signing::handle_request(service, &caller, Api::Chat, query.as_deref(), body).await
 }
 
 async fn completions(
     State(service): ServiceState,
     Extension(caller): CallerExtension,
+    RawQuery(query): RawQuery,
     body: Body,
 ) -> HandlerResult {
-    service
-        .handle_request(&caller, Api::Completions, body)
-        .await
+    signing::handle_request(service, &caller, Api::Completions, query.as_deref(), body).await
 }
 
 async fn responses(
@@ -235,6 +272,22 @@ async fn count_tokens(
     Ok(json_response(&json!({ "input_tokens": count })))
 }
 
+async fn tokenize(
+    State(service): ServiceState,
+    Extension(caller): CallerExtension,
+    body: Body,
+) -> HandlerResult {
+    Ok(json_response(&service.tokenize(&caller, body).await?))
+}
+
+async fn detokenize(
+    State(service): ServiceState,
+    Extension(caller): CallerExtension,
+    body: Body,
+) -> HandlerResult {
+    Ok(json_response(&service.detokenize(&caller, body).await?))
+}
+
 async fn embeddings(
     State(service): ServiceState,
     Extension(caller): CallerExtension,
@@ -259,15 +312,18 @@ async fn rerank(
     service.handle_request(&caller, Api::Rerank, body).await
 }
 
-/// Returns the tokens that the caller's key has used in this month, and its quota.
+/// Returns the usage of the caller's key in this month, and its quotas.
 async fn usage(State(service): ServiceState, Extension(caller): CallerExtension) -> Response<Body> {
     service.recorder.catch_up().await;
-    json_response(&json!({
+    let usage = service.recorder.proofs.usage.of_key(caller.id());
+    let quotas = service.authenticator.quotas(caller.id());
+    json_response(&usage.added_to(json!({
         "object": "obelysk.usage",
         "month": crate::usage::month(unix_now()),
-        "tokens": service.recorder.usage.tokens(caller.id()),
-        "monthly_tokens": service.authenticator.monthly_tokens(caller.id()),
-    }))
+        "tokens": usage.tokens(),
+        "monthly_tokens": quotas.monthly_tokens,
+        "monthly_proved_tokens": quotas.monthly_proved_tokens,
+    })))
 }
 
 async fn proofs(
@@ -283,7 +339,10 @@ async fn proofs(
     service.recorder.recall(&ids).await;
     // An answer that cannot be read is logged, and must not hide the others.
     let _ = service.request_proofs(&caller, &ids, wanted).await;
-    let state = |id| proofs.state_of(id, caller.id(), wanted);
+    let state = |id| {
+        let state = proofs.state_of(id, caller.id(), wanted)?;
+        Some(signing::with_statement(&service, id, wanted, state))
+    };
     let states: Value = ids.into_iter().filter_map(state).collect();
     Ok(json_response(&json!({ "object": "list", "data": states })))
 }
@@ -370,7 +429,8 @@ async fn wait_for_proof(
     }
     let timeout = Duration::from_secs(query.wait.min(MAX_WAIT_S));
     let state = proofs.finished(id, caller.id(), wanted, timeout);
-    state.await.ok_or_else(proof_not_found)
+    let state = state.await.ok_or_else(proof_not_found)?;
+    Ok(signing::with_statement(service, id, wanted, state))
 }
 
 async fn proof(
@@ -395,7 +455,13 @@ async fn demand_proof(
 ) -> HandlerResult {
     let id = recall(&service, &id).await?;
     let query = ProofQuery::read(query)?;
-    demand(&service, &caller, id, query.variant()).await?;
+    let wanted = query.variant();
+    if wanted == Variant::Compressed {
+        service.authenticator.count_request(&caller)?;
+    }
+    if let Err(error) = demand(&service, &caller, id, wanted).await {
+        return Ok(signing::refuse_demand(&service, &caller, id, wanted, error));
+    }
     Ok(json_response(
         &wait_for_proof(&service, &caller, id, &query).await?,
     ))

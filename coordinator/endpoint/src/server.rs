@@ -2,6 +2,7 @@
 //! down gracefully so that running answers can finish.
 
 use crate::admission::Authenticator;
+use crate::aliases;
 use crate::answers::AnswerRecorder;
 use crate::cluster::ClusterGeneration;
 use crate::config::{EndpointConfig, EndpointError, Prove};
@@ -20,7 +21,6 @@ use crate::service::{ProofBudget, PublicPrompts, Service, private_model_refusal}
 use crate::shared::{Follower, OpenLog, Responses, SharedState};
 use crate::slots::Slots;
 use crate::token_limit::{self, TokenLimit};
-use crate::usage::MonthlyUsage;
 use axum::Router;
 use hyper_util::rt::TokioIo;
 use hyper_util::server::graceful::GracefulShutdown;
@@ -53,8 +53,8 @@ const MAX_CONNECTIONS: usize = 1024;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum size of a request's headers.
 const MAX_HEADER_BYTES: usize = 16 << 10;
-/// Time that running answers get to finish at shutdown.
-const SHUTDOWN_GRACE: Duration = Duration::from_secs(30);
+/// Time after the grace of a shutdown in which the answers that it cuts off are logged, and their errors sent.
+const ENDING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Server options that are not in the settings file.
 #[derive(Default)]
@@ -107,6 +107,10 @@ pub struct Endpoint {
     address: SocketAddr,
     metrics_address: Option<SocketAddr>,
     stop: watch::Sender<bool>,
+    /// The time that running answers get to finish after that.
+    grace: Duration,
+    /// Ends the answers that are still running then.
+    must_end: watch::Sender<bool>,
     accept_task: JoinHandle<()>,
     /// Renews the proofs of public prompts.
     renewal_task: JoinHandle<()>,
@@ -155,6 +159,8 @@ impl Endpoint {
         let keys = KeyFile::in_folder(folder);
         let has_keys = !keys.read()?.is_empty();
         config.validate(has_keys)?;
+        let own_names: Vec<&str> = models.iter().map(|model| model.name.as_str()).collect();
+        let aliases = aliases::parse(&config.served_model_names, &own_names)?;
         if let Some(name) = private_models.first().filter(|_| has_keys) {
             return Err(EndpointError::Config {
                 field: "public_models",
@@ -237,7 +243,6 @@ impl Endpoint {
             data_key,
         };
         let proofs = Proofs::restore(folder, &lines, queue_settings)?;
-        let usage = Arc::new(MonthlyUsage::of_log(lines.iter().map(|(line, _)| line)));
         drop(lines);
         proofs.start_archiving();
         proofs.set_max_bytes(max_proof_bytes);
@@ -246,15 +251,8 @@ impl Endpoint {
             ProofQueue(proofs.clone()).set_max_in_flight(limit);
         }
         let responses = Arc::new(Responses::new(replica.as_ref().map(|it| it.store.clone())));
-        let follow = |replica| {
-            Follower::start(
-                replica,
-                proofs.clone(),
-                usage.clone(),
-                &responses,
-                config.max_unproved,
-            )
-        };
+        let follow =
+            |replica| Follower::start(replica, proofs.clone(), &responses, config.max_unproved);
         let follower = replica.clone().map(follow).transpose()?;
         let start = |(served, limit): (ServedModel, TokenLimit)| {
             let placement = Placement {
@@ -286,16 +284,19 @@ impl Endpoint {
             log,
             proofs: proofs.clone(),
             metrics: Arc::new(Metrics::new(names)),
-            usage,
             shared: replica,
         };
-        let keys = Authenticator::new(keys);
+        let grace = Duration::from_secs(config.shutdown_grace_s);
+        let must_end = watch::Sender::new(false);
         let service = Service {
             classifiers: Arc::new(classifiers),
             models,
+            aliases,
             recorder,
             slots,
-            authenticator: keys,
+            authenticator: Authenticator::new(keys.clone()),
+            keys: shared.as_ref().map_or(keys, SharedState::keys),
+            must_end: must_end.clone(),
             seed_signer,
             hidden_sampling,
             default_sampling,
@@ -317,15 +318,30 @@ impl Endpoint {
         let public_prompts = PublicPrompts::publish(service.clone(), public_prompts).await;
         let public_prompts = public_prompts.inspect_err(|_| proofs.stop())?;
         let (stop, stopped) = watch::channel(false);
+        let timeout = grace.saturating_add(ENDING_TIMEOUT);
         if let Some(listener) = metrics_listener {
             let router = metrics::router(service.clone());
-            tokio::spawn(accept_connections(listener, None, router, stopped.clone()));
+            tokio::spawn(accept_connections(
+                listener,
+                None,
+                router,
+                stopped.clone(),
+                timeout,
+            ));
         }
-        let accepting = tokio::spawn(accept_connections(listener, tls, router(service), stopped));
+        let accepting = tokio::spawn(accept_connections(
+            listener,
+            tls,
+            router(service),
+            stopped,
+            timeout,
+        ));
         Ok(Self {
             address,
             metrics_address,
             stop,
+            grace,
+            must_end,
             accept_task: accepting,
             renewal_task: tokio::spawn(public_prompts.renew()),
             proofs,
@@ -366,17 +382,23 @@ impl Endpoint {
         ProofQueue(self.proofs.clone())
     }
 
-    /// Stops accepting requests and lets running answers finish. Unproved answers are proved after
-    /// the next start.
+    /// Stops accepting requests and lets running answers finish. Those that outlast the grace end with an
+    /// error. Unproved answers are proved after the next start.
     pub async fn stop(self) {
         self.renewal_task.abort();
         // Clients that are long-polling a proof receive its current state.
         self.proofs.stop();
         self.stop.send_replace(true);
+        let (grace, must_end) = (self.grace, self.must_end);
+        let ending = tokio::spawn(async move {
+            tokio::time::sleep(grace).await;
+            must_end.send_replace(true);
+        });
         if let Some(follower) = &self.follower {
             follower.resign().await;
         }
         let _ = self.accept_task.await;
+        ending.abort();
     }
 }
 
@@ -425,12 +447,13 @@ pub fn load_tls(tls_cert: &Path, tls_key: &Path) -> Result<Option<TlsAcceptor>, 
     )?))))
 }
 
-/// Accepts and serves connections until `stopped` becomes true.
+/// Accepts and serves connections until `stopped` becomes true. The open ones then get `grace` to end.
 pub async fn accept_connections(
     listener: TcpListener,
     tls: Option<TlsAcceptor>,
     router: Router,
     mut stopped: watch::Receiver<bool>,
+    grace: Duration,
 ) {
     let listener = BoundedListener::new(listener, MAX_CONNECTIONS);
     let graceful = GracefulShutdown::new();
@@ -457,7 +480,7 @@ pub async fn accept_connections(
         });
     }
     drop(listener);
-    let _ = tokio::time::timeout(SHUTDOWN_GRACE, graceful.shutdown()).await;
+    let _ = tokio::time::timeout(grace, graceful.shutdown()).await;
 }
 
 async fn handshake(

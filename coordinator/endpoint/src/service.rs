@@ -4,12 +4,14 @@
 mod proof_budget;
 mod proof_queue;
 mod public_prompts;
+mod tokens;
 
 pub use proof_budget::ProofBudget;
 pub(crate) use public_prompts::PublicPrompts;
 
 use crate::adapter::Adapter;
 use crate::admission::{Authenticator, Caller};
+use crate::aliases::Alias;
 use crate::answers::{
     Admission, AnswerOptions, AnswerRecorder, AnswerStream, Chunk, new_answer, start_generation,
 };
@@ -18,10 +20,11 @@ use crate::error::{self, ApiError};
 use crate::gzip::GzipCache;
 use crate::health::Probes;
 use crate::id::{ProofId, random};
+use crate::keys::KeyFile;
 use crate::log::{Bill, Kind, Record};
 use crate::model::Model;
 use crate::receipt::{Api, DeliveredAnswer, ReceiptIssuer};
-use crate::reservation::Reservations;
+use crate::reservation::{Reservation, Reservations};
 use crate::response::{FinishedAnswer, ResponseBuilder};
 use crate::scope::{Requester, Scope};
 use crate::seed::{Derivation, HiddenSampling, SeedSigner};
@@ -29,7 +32,7 @@ use crate::shared::Responses;
 use crate::slots::{SlotGuard, Slots};
 use crate::token_limit::TokenLimit;
 use crate::upstream::Upstream;
-use crate::usage::TokenBound;
+use crate::usage::{TokenBound, rfc3339};
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::header::{HeaderName, HeaderValue};
 use axum::http::{Response, StatusCode};
@@ -49,6 +52,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// An oversized body is read up to this size, so that the client sees the error response instead of
 /// a broken connection.
@@ -73,6 +77,8 @@ pub struct Service {
     pub config: EndpointConfig,
     /// The served models.
     pub models: Vec<Arc<Model>>,
+    /// Their further names.
+    pub(crate) aliases: Vec<Alias>,
     /// The heads of the classifiers, by model name.
     pub classifiers: Arc<BTreeMap<String, Classifier>>,
     /// The answer log and the proof queue.
@@ -81,6 +87,8 @@ pub struct Service {
     pub slots: Slots,
     /// Checks the clients' API keys.
     pub authenticator: Authenticator,
+    /// The place where those keys are changed, which is the bucket if servers share them.
+    pub(crate) keys: KeyFile,
     /// The key from which seeds are derived.
     pub seed_signer: Arc<SeedSigner>,
     /// The sampling policy for models with hidden weights.
@@ -105,30 +113,42 @@ pub struct Service {
     pub demand_lock: Arc<tokio::sync::Mutex<()>>,
     /// The latest results of the health checks.
     pub(crate) probes: Probes,
+    /// Becomes true when the server stops, and its grace has passed.
+    pub(crate) must_end: watch::Sender<bool>,
     /// The server's start time.
     pub started_unix_s: u64,
 }
 
 impl Service {
-    fn find_model(&self, name: &str) -> Option<&Arc<Model>> {
+    /// Finds a model by its name, an alias or its id.
+    pub(crate) fn find_model(&self, name: &str) -> Option<&Arc<Model>> {
+        let alias = self.aliases.iter().find(|alias| alias.name == name);
+        let name = alias.map_or(name, |alias| alias.model.as_str());
         let requested_id = name.strip_prefix(MODEL_ID_PREFIX);
         self.models.iter().find(|model| {
             requested_id.map_or(model.about.name == name, |id| hex::encode(model.id) == id)
         })
     }
 
-    /// Finds a model by name or id, and checks that the caller may use it.
+    /// Returns each name that the caller may use, with its model. Aliases come first, because some clients
+    /// take the first name.
+    pub(crate) fn offered_models(&self, caller: &Caller) -> Vec<(&str, &Arc<Model>)> {
+        let aliases = self.aliases.iter().map(|alias| alias.name.as_str());
+        let own_names = self.models.iter().map(|model| model.about.name.as_str());
+        let all = aliases.chain(own_names);
+        all.filter_map(|name| Some((name, self.find_model(name)?)))
+            .filter(|(_, model)| caller.may_use(&model.about.name))
+            .collect()
+    }
+
+    /// Finds a model, and checks that the caller may use it.
     ///
     /// # Errors
     /// There is no such model, the API key does not allow it, or its weights are private.
     pub fn model(&self, name: &str, caller: &Caller) -> Result<&Arc<Model>, ApiError> {
         let Some(model) = self.find_model(name) else {
-            let available = self
-                .models
-                .iter()
-                .map(|model| model.about.name.as_str())
-                .filter(|name| caller.may_use(name));
-            let available: Vec<&str> = available.collect();
+            let offered = self.offered_models(caller).into_iter();
+            let available: Vec<&str> = offered.map(|(name, _)| name).collect();
             let text = format!(
                 "The model `{name}` does not exist here; available models: {}",
                 available.join(", ")
@@ -153,9 +173,9 @@ impl Service {
         ))
     }
 
-    /// Builds the API's JSON object for a model.
+    /// Builds the API's JSON object for a model under one of its names, with the fields of OpenAI and of Anthropic.
     #[must_use]
-    pub fn model_json(&self, model: &Model) -> Value {
+    pub fn model_json(&self, name: &str, model: &Model) -> Value {
         let descriptor = &model.about.registered.descriptor;
         let kind = match (descriptor.generates(), &model.about.template) {
             _ if descriptor.is_classifier() => "classifier",
@@ -165,13 +185,15 @@ impl Service {
         };
         let supports_sampling = self.logit_fraction(model).is_some();
         let mut json = json!({
-            "id": model.about.name, "object": "model", "created": self.started_unix_s, "owned_by": "obelysk",
+            "id": name, "object": "model", "created": self.started_unix_s, "owned_by": "obelysk",
+            "type": "model", "display_name": name, "created_at": rfc3339(self.started_unix_s),
             "max_model_len": model.longest,
             "obelysk": {
                 "model_id": hex::encode(model.id), "kind": kind, "max_tokens": model.longest,
                 "upstream": model.upstream_name(), "log_key": self.recorder.log.signer().key().to_string(),
                 "seed_key": supports_sampling.then(|| self.seed_signer.key()), "accepts_raw_seed": supports_sampling && self.accepts_raw_seed(model),
                 "oldest_verifier": VerifierLevel::NEWEST, "verifier_levels": [VerifierLevel::NEWEST],
+                "signed_streams": true,
                 "continued_proofs": self.continued_limits.contains_key(&model.id),
                 "max_continued_tokens": self.continued_limits.get(&model.id).map(|limit| limit.tokens),
             },
@@ -286,18 +308,39 @@ impl Service {
                 text,
             ));
         }
-        let quota = self.authenticator.monthly_tokens(caller.id());
         // This spares the server the tokenising for a key that could not reserve anything.
-        (self.recorder.usage).reserve(caller.id(), quota, TokenBound::default())?;
+        self.reserve_tokens(caller.id(), TokenBound::default(), TokenBound::default())?;
         let is_behind = (self.recorder.shared.as_ref()).is_some_and(|it| !it.is_current());
         if is_behind || !self.recorder.log.can_try_append() {
             return Err(ApiError::log_unavailable());
         }
         if self.should_prove(request) {
-            self.check_proof_queue(answers)?;
-            self.check_proof_delay()?;
+            self.check_proof_storage()?;
+            self.check_proof_queue(caller, answers)?;
+            self.check_proof_delay(caller)?;
         }
         self.acquire_slots(caller, slots)
+    }
+
+    /// Reserves tokens of both of a key's quotas.
+    fn reserve_tokens(
+        &self,
+        key: &str,
+        answered: TokenBound,
+        proved: TokenBound,
+    ) -> Result<Vec<Reservation>, ApiError> {
+        let quotas = self.authenticator.quotas(key);
+        let proofs = &self.recorder.proofs;
+        let queued_tokens = || proofs.load_of(key).tokens;
+        Ok(vec![
+            (proofs.usage).reserve(key, quotas.monthly_tokens, answered)?,
+            (proofs.usage).reserve_proved(
+                key,
+                quotas.monthly_proved_tokens,
+                proved,
+                queued_tokens,
+            )?,
+        ])
     }
 
     /// Reserves the tokens and the proofs of a request that has its slots. There is a prompt for each answer.
@@ -314,6 +357,7 @@ impl Service {
     ) -> Result<Admission, ApiError> {
         let limit = options.limit.for_decoding(&request.decoding);
         let mut bound = TokenBound::default();
+        let mut proved = TokenBound::default();
         for prompt in prompts.iter().step_by(request.choices_per_prompt) {
             let prompt_tokens = prompt.ids.len();
             let answer_tokens = match request.kind {
@@ -323,10 +367,14 @@ impl Service {
             bound.total += (prompt_tokens + request.choices_per_prompt * answer_tokens) as u64;
             bound.longest_answer =
                 (bound.longest_answer).max((prompt_tokens + answer_tokens) as u64);
+            if options.prove {
+                // Each answer's proof has the prompt again.
+                proved.total +=
+                    (request.choices_per_prompt * (prompt_tokens + answer_tokens)) as u64;
+                proved.longest_answer = bound.longest_answer;
+            }
         }
-        let key = options.requester.scope.key();
-        let quota = self.authenticator.monthly_tokens(key);
-        let mut reservations = vec![self.recorder.usage.reserve(key, quota, bound)?];
+        let mut reservations = self.reserve_tokens(options.requester.scope.key(), bound, proved)?;
         if options.prove {
             reservations.extend(self.reserve_proofs(model, prompts.len()).await?);
         }
@@ -366,6 +414,7 @@ impl Service {
             },
             prove: self.should_prove(request),
             limit: continued_limit.unwrap_or_else(|| model.limit()),
+            must_end: self.must_end.clone(),
         }
     }
 
@@ -396,31 +445,6 @@ impl Service {
         }
         model.check_task(api.encoder_task(), self.classifiers.get(&model.about.name))?;
         Ok((request, model))
-    }
-
-    /// Returns the number of tokens in the prompt of a request to the Messages API, even if they
-    /// are too many for the model.
-    ///
-    /// # Errors
-    /// The request is invalid.
-    pub async fn count_tokens(&self, caller: &Caller, body: Body) -> Result<usize, ApiError> {
-        let (body, _) = translate(Api::Messages, &read_body(body).await?, &|_| None)?;
-        let (request, model) = self.read(caller, Api::Messages, &body)?;
-        // This limits the prompts that are tokenised at once.
-        let _slot = self.acquire_slots(caller, 1)?;
-        let count = move || -> Result<usize, ApiError> {
-            let template = model.about.template.clone();
-            let template = template.map(|template| template.at_time(unix_now()));
-            let count = |(prompt, _): &(Prompt, Value)| {
-                let template = template.as_ref().map(AsRef::as_ref);
-                let encoded = prompt.encode(&model.about.tokenizer, template, request.dialect)?;
-                Ok(encoded.ids.len())
-            };
-            request.prompts.iter().map(count).sum()
-        };
-        tokio::task::spawn_blocking(count)
-            .await
-            .map_err(ApiError::internal)?
     }
 
     /// Handles an inference request.
@@ -668,7 +692,7 @@ fn ids_of(prompts: &[EncodedPrompt]) -> Vec<Vec<u32>> {
     prompts.iter().map(|prompt| prompt.ids.clone()).collect()
 }
 
-async fn read_body(body: Body) -> Result<Bytes, ApiError> {
+pub(crate) async fn read_body(body: Body) -> Result<Bytes, ApiError> {
     let body = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, MAX_READ_BYTES)).await;
     let timed_out = |_| {
         ApiError::new(

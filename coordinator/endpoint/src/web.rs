@@ -2,6 +2,7 @@
 //! page's assets.
 
 pub use crate::admission::{Authenticator, bearer};
+pub use crate::config::SHUTDOWN_GRACE;
 pub use crate::error::{ApiError, json_response};
 pub use crate::page::{HTML, SCRIPT, asset, static_response};
 pub use crate::server::{accept_connections, load_tls};

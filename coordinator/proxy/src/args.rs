@@ -1,7 +1,11 @@
 //! Defines the proxy's command-line arguments.
 
+use crate::sample::MAX_OPEN_DEMANDS;
 use clap::{Args, value_parser};
 use obelysk_gates::compressed::VerificationKey;
+use obelysk_protocol::verifier::Tolerance;
+use obelysk_response::receipt::LogKey;
+use obelysk_response::sample::Share;
 use obelysk_response::verify::DefaultSampling;
 use obelysk_response::warnings::WarningCode;
 use std::net::SocketAddr;
@@ -21,12 +25,33 @@ pub struct ProxyArgs {
     /// proxy` also takes a registered name or folder. Never take it from the server.
     #[arg(long)]
     pub model: String,
-    /// Loopback address to listen on.
+    /// Address to listen on. Any but a loopback address needs --client-key-file.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8100")]
     pub listen: SocketAddr,
     /// File with the server's API key [default: $OBELYSK_API_KEY].
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
+    /// File with a key that the proxy's own clients must send as their API key.
+    #[arg(long, value_name = "FILE")]
+    pub client_key_file: Option<PathBuf>,
+    /// Release each turn on its signed receipt, and prove only this share of the tokens afterwards,
+    /// such as 1% [default: prove every turn first].
+    #[arg(long, value_name = "PERCENT")]
+    pub sample: Option<Share>,
+    /// A drawn turn's proof is overdue this long after its draw.
+    #[arg(long, value_name = "SECONDS", requires = "sample", default_value_t = 3600, value_parser = value_parser!(u64).range(1..=MAX_SECONDS))]
+    pub proof_deadline: u64,
+    /// Take no request while more proofs than this are overdue or refused.
+    #[arg(long, value_name = "N", requires = "sample", default_value_t = 0, value_parser = value_parser!(u64).range(..MAX_OPEN_DEMANDS))]
+    pub max_overdue: u64,
+    /// The key of the server's log, with which every response must be signed [default: with
+    /// --sample, the first that the server names].
+    #[arg(long, value_name = "KEY")]
+    pub log_key: Option<LogKey>,
+    /// Accept answers of another engine whose tokens are within this many nats of the model's
+    /// choice. That shows which model ran, not what it decided [default: only exact answers pass].
+    #[arg(long, value_name = "NATS", allow_negative_numbers = true)]
+    pub tolerance: Option<Tolerance>,
     /// Hold back all text until the turn is proved, even in a chat without tools.
     #[arg(long)]
     pub hold_text: bool,
@@ -42,7 +67,8 @@ pub struct ProxyArgs {
     /// known one. Never take it from the server.
     #[arg(long, value_name = "HEX", requires = "compressed")]
     pub model_key: Option<VerificationKey>,
-    /// Keep each request with its response and proofs in this folder, for `obelysk verify`.
+    /// Keep each request with its response and proofs in this folder, for `obelysk export`
+    /// [default: a sample keeps them in its own].
     #[arg(long, value_name = "DIR")]
     pub evidence: Option<PathBuf>,
     /// Sampling of requests without a temperature, such as temperature=0.6,top_p=0.95 [default:
@@ -58,7 +84,7 @@ pub struct ProxyArgs {
     /// Time between the keep-alives that a waiting client gets.
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = value_parser!(u64).range(1..=MAX_SECONDS))]
     pub keep_alive: u64,
-    /// Folder for checkpoints and the model's tokenizer [default: `proxy` in the home folder; for
+    /// Folder for checkpoints, samples and the tokenizer [default: `proxy` in the home folder; for
     /// `obelysk-proxy`, ~/.cache/obelysk/proxy].
     #[arg(long, value_name = "DIR")]
     pub state: Option<PathBuf>,
@@ -66,7 +92,11 @@ pub struct ProxyArgs {
 
 impl ProxyArgs {
     pub(crate) fn allows(&self, code: WarningCode) -> bool {
-        self.allow.contains(&code)
+        self.allow.contains(&code) || (code == WarningCode::TOLERANCE && self.is_tolerant())
+    }
+
+    pub(crate) fn is_tolerant(&self) -> bool {
+        self.tolerance.is_some_and(|it| it != Tolerance::EXACT)
     }
 
     pub(crate) const fn idle_timeout(&self) -> Duration {

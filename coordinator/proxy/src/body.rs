@@ -63,7 +63,12 @@ impl RawObject {
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
-        serde_json::to_vec(&self.0).unwrap_or_default()
+        let mut bytes = serde_json::to_vec(&self.0).unwrap_or_default();
+        // A file of receipts has these exact bytes on one line. JSON has line breaks only between its tokens.
+        for byte in bytes.iter_mut().filter(|byte| b"\r\n".contains(byte)) {
+            *byte = b' ';
+        }
+        bytes
     }
 
     /// Writing JSON cannot fail, since all keys are texts.

@@ -8,12 +8,12 @@ use crate::proxy::Proxy;
 use crate::reply::ReplyWriter;
 use crate::stream::ReceivedStream;
 use crate::turn::{Turn, Update};
+use crate::verdict::Verdict;
 use axum::body::Body;
 use hyper::Response;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use obelysk_response::received::event_data;
 use obelysk_response::reply::{Api, ApiWriter};
-use obelysk_response::verify::VerifiedResponse;
 use serde_json::Value;
 use std::io;
 use std::ops::ControlFlow;
@@ -142,8 +142,8 @@ impl Delivery {
                 let events = self.events(&chunks);
                 self.send(events).await;
             }
-            Update::Verified(verified, stream) => {
-                if let Err(error) = self.finish(&verified, &stream).await {
+            Update::Accepted(verdict, stream) => {
+                if let Err(error) = self.finish(&verdict, &stream).await {
                     self.fail(error).await;
                 }
                 return ControlFlow::Break(());
@@ -198,16 +198,16 @@ impl Delivery {
 
     async fn finish(
         &mut self,
-        verified: &VerifiedResponse,
+        verdict: &Verdict,
         stream: &ReceivedStream,
     ) -> Result<(), ClientError> {
         let text = if self.is_streamed {
-            let chunks = self.reply.last_chunks(verified, stream);
+            let chunks = self.reply.last_chunks(verdict, stream);
             let chunks = chunks.map_err(|error| self.proxy.fail(self.number, error))?;
             let done = self.writer.ends_with_done().then_some("data: [DONE]\n\n");
             self.events(&chunks) + done.unwrap_or_default()
         } else {
-            self.writer.body(&self.reply.whole(verified, stream))
+            self.writer.body(&self.reply.whole(verdict, stream))
         };
         // The ids are random ones of the proxy's, so none is stored yet.
         let items = self.writer.take_stored_items();

@@ -3,6 +3,7 @@
 use axum::body::Body;
 use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use hyper::{Response, StatusCode};
+use obelysk_response::receipt::ProofStatement;
 use obelysk_response::reply::{Api, RequestError, error_body};
 use serde_json::{Value, json};
 use std::fmt::{self, Display, Formatter};
@@ -11,7 +12,7 @@ use std::path::{Path, PathBuf};
 /// The clients of OpenAI and Anthropic obey this header, whatever the status.
 const SHOULD_RETRY: &str = "x-should-retry";
 
-/// The reason why the proxy does not start.
+/// The reason why the proxy does not start, or cannot export.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
@@ -51,6 +52,10 @@ pub(crate) struct ClientError {
     /// Whether the same request may succeed later.
     pub may_retry: bool,
     pub retry_after_s: Option<u32>,
+    /// Whether the server has said that it will not send a proof.
+    pub is_proof_refused: bool,
+    /// The statement with which the server refuses a demand.
+    pub statement: Option<Box<ProofStatement>>,
 }
 
 impl ClientError {
@@ -63,6 +68,8 @@ impl ClientError {
             param: None,
             may_retry: false,
             retry_after_s: None,
+            is_proof_refused: false,
+            statement: None,
         }
     }
 

@@ -8,8 +8,9 @@ use obelysk_gates::compressed::KeyList;
 use obelysk_protocol::circuit::lists::{check_model, supports_decoding};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::verdict::registration_warning;
+use obelysk_protocol::verifier::verdict::{registration_warning, scale_warning};
 use obelysk_response::known::{ExpectedModel, KNOWN_MODELS, is_known};
+use obelysk_response::receipt::LogKey;
 use obelysk_response::reply::{
     Abilities, EncodedPrompt, Prompt, Request, RequestError, VerifierLevel,
 };
@@ -77,6 +78,10 @@ pub(crate) struct Offer {
     pub has_upstream: bool,
     /// The key from which it derives seeds, if it samples.
     pub seed_key: Option<SeedKey>,
+    /// The key with which it signs receipts.
+    pub log_key: Option<LogKey>,
+    /// Whether it signs a stream with that key on request.
+    pub signs_streams: bool,
     /// Its limit on the tokens of a prompt and an answer together.
     pub max_tokens: Option<u64>,
 }
@@ -117,6 +122,8 @@ fn find_offer(list: &Value, expected: &ExpectedModel) -> Option<(Digest, Offer)>
         continued_proofs: about["continued_proofs"] == true,
         has_upstream: !about["upstream"].is_null(),
         seed_key: about["seed_key"].as_str().and_then(|key| key.parse().ok()),
+        log_key: about["log_key"].as_str().and_then(|key| key.parse().ok()),
+        signs_streams: about["signed_streams"] == true,
         max_tokens: [
             &about["max_continued_tokens"],
             &entry["max_model_len"],
@@ -208,6 +215,10 @@ impl Model {
         })?;
         let warning = trusted.expected.warning(&id);
         require_allowed(args, WarningCode::EARLIER_REGISTRATION, warning)?;
+        if (args.log_key.zip(offer.log_key)).is_some_and(|(given, named)| given != named) {
+            let text = "the server signs its receipts with another key than --log-key";
+            return Err(StartError::Server(text.to_owned()));
+        }
         if args.compressed && args.model_key.is_none() && KeyList::known(&id).is_none() {
             let text = "this release has no key list of the model, so --compressed needs --model-key: \
                         derive it with `obelysk chain key`";
@@ -230,6 +241,9 @@ impl Model {
         let weights_checked = trusted.weights_checked || is_known(&id);
         let warning = registration_warning(&registered, weights_checked);
         require_allowed(args, WarningCode::UNCHECKED_WEIGHTS, warning)?;
+        let source_checked = trusted.source_checked || is_known(&id);
+        let warning = scale_warning(&registered, source_checked).filter(|_| args.is_tolerant());
+        require_allowed(args, WarningCode::UNCHECKED_SCALE, warning)?;
 
         let covered = CoveredFiles::authenticate(registered.manifest, &borrow(&files));
         let covered = covered.map_err(unusable)?;
@@ -242,7 +256,7 @@ impl Model {
             id,
             offer,
             weights_checked,
-            source_checked: trusted.source_checked || is_known(&id),
+            source_checked,
             tokenizer: covered.tokenizer().map_err(unusable)?,
             template: covered.template().map_err(unusable)?,
             eos_ids: covered.eos_ids().map_err(unusable)?,
@@ -267,10 +281,7 @@ impl Model {
     }
 
     pub fn evidence(&self) -> Evidence<'_> {
-        Evidence {
-            files: borrow(&self.files),
-            proofs: Vec::new(),
-        }
+        Evidence::of_files(&self.files)
     }
 
     /// Returns what a server that declines nothing does with this model.
@@ -287,6 +298,11 @@ impl Model {
     pub fn context_tokens(&self) -> u64 {
         let positions = u64::from(self.registered.descriptor.positions());
         self.offer.max_tokens.unwrap_or(positions).min(positions)
+    }
+
+    /// Whether the chat template can put the time into a prompt.
+    pub fn reads_clock(&self) -> bool {
+        (self.template.as_ref()).is_some_and(|template| template.has("strftime_now"))
     }
 
     /// Tokenises a request's prompts, as of this Unix time.

@@ -3,6 +3,7 @@
 
 use crate::body::RawObject;
 use crate::error::ClientError;
+use crate::exchange::RawExchange;
 use crate::proxy::Proxy;
 use crate::unproved::Mark;
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
@@ -10,8 +11,8 @@ use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::verdict::scale_warning;
 use obelysk_response::json::repair_surrogates;
 use obelysk_response::reply::{
-    EncodedPrompt, Kind, OLDEST_VERIFIER, Request, RequestError, RequestRules, STRICT, SeedSource,
-    read_request,
+    Api, EncodedPrompt, Kind, OLDEST_VERIFIER, Request, RequestError, RequestRules, STRICT,
+    SeedSource, read_request,
 };
 use obelysk_response::verify::printable;
 use obelysk_response::warnings::WarningCode;
@@ -48,6 +49,18 @@ pub struct Prepared {
 impl Prepared {
     pub fn choice_count(&self) -> usize {
         self.prompts.len() * self.request.choices_per_prompt
+    }
+
+    pub fn exchange<'a>(&'a self, response: &'a [u8]) -> RawExchange<'a> {
+        RawExchange {
+            api: match self.request.kind {
+                Kind::Chat => Api::Chat,
+                _ => Api::Completions,
+            },
+            sent_at: self.sent_at,
+            request: &self.body,
+            response,
+        }
     }
 
     pub fn prompt_tokens(&self) -> usize {
@@ -129,8 +142,8 @@ impl Proxy {
         for name in [OLDEST_VERIFIER, "continued_proofs", "prove"] {
             body.remove(name);
         }
-        // The server would otherwise make an ordinary proof too, which nobody downloads.
-        if self.args.compressed {
+        // The server would otherwise make ordinary proofs that nobody downloads.
+        if self.args.compressed || self.sample.is_some() {
             body.set("prove", false);
         }
         if let Some(level) = offer.level {

@@ -1,5 +1,6 @@
 //! Writes the client's response in the format of Chat Completions or Completions. Its id and every
-//! other field are the proxy's own or verified, apart from the text that precedes the proof.
+//! other field are the proxy's own or verified, apart from the text that precedes the proof. In a sample,
+//! the answers are only signed, and token counts, ids and log-probabilities are the server's word.
 
 use crate::error::{ClientError, TurnError};
 use crate::hold::Part;
@@ -7,8 +8,9 @@ use crate::prepare::Prepared;
 use crate::proxy::Proxy;
 use crate::seeds::random;
 use crate::stream::{Piece, ReceivedChoice, ReceivedStream};
+use crate::verdict::Verdict;
 use obelysk_response::reply::{CHAT_PREFIX, COMPLETION_PREFIX, Kind, usage};
-use obelysk_response::verify::{VerifiedCall, VerifiedMessage, VerifiedResponse};
+use obelysk_response::verify::{VerifiedCall, VerifiedMessage};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
@@ -20,6 +22,8 @@ pub(crate) struct ReplyWriter {
     prepared: Arc<Prepared>,
     /// The fields that all chunks have.
     envelope: Value,
+    /// The model id, in hexadecimal.
+    model_id: String,
 }
 
 fn text_of(message: &VerifiedMessage, part: Part) -> &str {
@@ -36,18 +40,14 @@ fn write_call(call: &VerifiedCall) -> Value {
 
 /// Gives each call an id that follows from the request. An older server derives the ids from its
 /// response's, and so could steer the prompts that repeat them.
-pub(crate) fn replace_call_ids(verified: &mut VerifiedResponse, prepared: &Prepared) {
+pub(crate) fn replace_call_ids(verdict: &mut Verdict, prepared: &Prepared) {
     let prompts: Vec<_> = prepared.prompts.iter().map(|prompt| &prompt.ids).collect();
-    for (index, choice) in verified.choices.iter_mut().enumerate() {
-        for (position, call) in choice.message.tool_calls.iter_mut().enumerate() {
-            let origin = json!([
-                prompts,
-                choice.seed,
-                index,
-                position,
-                call.name,
-                call.arguments
-            ]);
+    let seeds: Vec<_> = (0..prepared.choice_count())
+        .map(|index| verdict.seed(index))
+        .collect();
+    for (index, (message, seed)) in verdict.messages_mut().into_iter().zip(seeds).enumerate() {
+        for (position, call) in message.tool_calls.iter_mut().enumerate() {
+            let origin = json!([prompts, seed, index, position, call.name, call.arguments]);
             let digest = blake3::hash(origin.to_string().as_bytes());
             call.id = digest.to_hex()[..CALL_ID_LENGTH].to_owned();
         }
@@ -67,7 +67,11 @@ impl ReplyWriter {
             "model": proxy.args.model,
             "system_fingerprint": format!("obk_{}", hex::encode(&proxy.model.id[..8])),
         });
-        Ok(Self { prepared, envelope })
+        Ok(Self {
+            prepared,
+            envelope,
+            model_id: hex::encode(proxy.model.id),
+        })
     }
 
     fn is_chat(&self) -> bool {
@@ -116,13 +120,12 @@ impl ReplyWriter {
     /// Returns the chunks that complete a stream.
     pub(crate) fn last_chunks(
         &self,
-        verified: &VerifiedResponse,
+        verdict: &Verdict,
         stream: &ReceivedStream,
     ) -> Result<Vec<Value>, TurnError> {
         let mut chunks = Vec::new();
-        for (choice, (proved, received)) in verified.choices.iter().zip(&stream.choices).enumerate()
-        {
-            let message = &proved.message;
+        let answers = verdict.messages().into_iter().zip(&stream.choices);
+        for (choice, (message, received)) in answers.enumerate() {
             for part in [Part::Reasoning, Part::Content] {
                 let rest = text_of(message, part).strip_prefix(received.text.released(part));
                 let differs = || TurnError::Rejected("its text is not the proved one".to_owned());
@@ -139,21 +142,20 @@ impl ReplyWriter {
             let mut last = self.choice_piece(choice, json!({}));
             self.add_ending(&mut last, choice, message, received);
             let mut chunk = self.with_choices(vec![last]);
-            self.add_verdict(&mut chunk, verified);
+            self.add_verdict(&mut chunk, verdict);
             chunks.push(chunk);
         }
         if self.prepared.request.include_usage {
-            chunks.push(self.with_totals(Vec::new(), verified, stream));
+            chunks.push(self.with_totals(Vec::new(), verdict, stream));
         }
         Ok(chunks)
     }
 
     /// Returns a response that is not streamed.
-    pub(crate) fn whole(&self, verified: &VerifiedResponse, stream: &ReceivedStream) -> Value {
+    pub(crate) fn whole(&self, verdict: &Verdict, stream: &ReceivedStream) -> Value {
         let mut choices = Vec::new();
-        for (index, (proved, received)) in verified.choices.iter().zip(&stream.choices).enumerate()
-        {
-            let message = &proved.message;
+        let answers = verdict.messages().into_iter().zip(&stream.choices);
+        for (index, (message, received)) in answers.enumerate() {
             let mut choice = json!({ "index": index });
             if self.is_chat() {
                 choice["message"] = write_message(message);
@@ -163,7 +165,7 @@ impl ReplyWriter {
             self.add_ending(&mut choice, index, message, received);
             choices.push(choice);
         }
-        self.with_totals(choices, verified, stream)
+        self.with_totals(choices, verdict, stream)
     }
 
     /// Adds the finish reason, and the other fields that the verifier has compared with the proof.
@@ -191,9 +193,9 @@ impl ReplyWriter {
         }
     }
 
-    fn add_verdict(&self, response: &mut Value, verified: &VerifiedResponse) {
+    fn add_verdict(&self, response: &mut Value, verdict: &Verdict) {
         response["obelysk"] = json!({
-            "verified": true, "model_id": verified.model_id, "warning_codes": verified.warning_codes,
+            "verified": verdict.is_proved(), "model_id": self.model_id, "warning_codes": verdict.warning_codes(),
         });
         if self.prepared.request.return_ids && self.is_chat() {
             response["prompt_token_ids"] = json!(self.prepared.prompts.first().map(|it| &it.ids));
@@ -203,18 +205,25 @@ impl ReplyWriter {
     fn with_totals(
         &self,
         choices: Vec<Value>,
-        verified: &VerifiedResponse,
+        verdict: &Verdict,
         stream: &ReceivedStream,
     ) -> Value {
-        let proved = || verified.choices.iter();
-        let prompts = proved().step_by(self.prepared.request.choices_per_prompt);
+        let prompt_tokens = match verdict {
+            Verdict::Proved(verified) => {
+                let prompts =
+                    (verified.choices.iter()).step_by(self.prepared.request.choices_per_prompt);
+                prompts.map(|choice| choice.prompt_tokens).sum()
+            }
+            Verdict::Signed { .. } => self.prepared.prompt_tokens(),
+        };
+        let completion_tokens = verdict.completion_tokens();
         let mut response = self.with_choices(choices);
         response["usage"] = usage(
-            prompts.map(|choice| choice.prompt_tokens).sum(),
-            proved().map(|choice| choice.completion_tokens).sum(),
-            stream.reasoning_tokens,
+            prompt_tokens,
+            completion_tokens,
+            stream.reasoning_tokens.min(completion_tokens),
         );
-        self.add_verdict(&mut response, verified);
+        self.add_verdict(&mut response, verdict);
         response
     }
 }

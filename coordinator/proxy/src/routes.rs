@@ -13,19 +13,34 @@ use obelysk_response::reply::{Api, ApiWriter, Kind, MAX_BODY_BYTES, translate};
 use obelysk_response::verify::printable;
 use serde_json::{Value, json};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const COUNT_TOKENS: &str = "/v1/messages/count_tokens";
+const HEALTH: &str = "/health";
+const SAMPLE: &str = "/v1/sample";
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A body that is too large is read up to here, because a client that is still sending misses the error.
 const MAX_READ_BYTES: usize = 8 * MAX_BODY_BYTES;
 
 /// Responds to any request.
 pub async fn respond(proxy: Arc<Proxy>, request: Request<Incoming>) -> Response<Body> {
+    // A probe has no key, and names the proxy by any address.
+    if request.uri().path() == HEALTH && [Method::GET, Method::HEAD].contains(request.method()) {
+        return health(&proxy);
+    }
     let api = Api::of_route(request.uri().path());
     let response = route(proxy, api, request).await;
     response.unwrap_or_else(|error| error.response(api.unwrap_or(Api::Chat)))
+}
+
+fn health(proxy: &Proxy) -> Response<Body> {
+    let (status, code) = match proxy.check_ready() {
+        Ok(()) => (StatusCode::OK, "ok".to_owned()),
+        Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.code),
+    };
+    let mut response = json_response(json!({ "status": code }).to_string());
+    *response.status_mut() = status;
+    response
 }
 
 async fn route(
@@ -34,11 +49,17 @@ async fn route(
     request: Request<Incoming>,
 ) -> Result<Response<Body>, ClientError> {
     let (head, body) = request.into_parts();
-    guard::check(&head)?;
+    guard::check(&head, proxy.client_key.as_ref())?;
     let body = read_body(body).await;
-    proxy.check_not_rejected()?;
     let not_found = |text| Err(ClientError::new(StatusCode::NOT_FOUND, "unknown_url", text));
     let json = |value: Value| Ok(json_response(value.to_string()));
+    if head.method == Method::GET && head.uri.path() == SAMPLE {
+        return match &proxy.sample {
+            Some(sample) => json(sample.report()),
+            None => not_found("the proxy proves every turn, because it has no --sample"),
+        };
+    }
+    proxy.check_not_rejected()?;
     match (head.method, head.uri.path(), api) {
         (Method::GET, "/v1/models", _) => {
             json(json!({ "object": "list", "data": [model_json(&proxy)], "has_more": false }))
@@ -105,11 +126,12 @@ async fn prepare(
 }
 
 async fn answer(proxy: Arc<Proxy>, api: Api, body: Bytes) -> Result<Response<Body>, ClientError> {
+    proxy.check_ready()?;
     let slot = proxy.slots.clone().try_acquire_owned().map_err(|_| {
         let text = "the proxy has too many requests in progress: retry in a moment";
         ClientError::new(StatusCode::TOO_MANY_REQUESTS, "proxy_busy", text).retryable()
     })?;
-    let number = proxy.request_count.fetch_add(1, Ordering::Relaxed) + 1;
+    let number = proxy.next_number();
     let (prepared, writer) = prepare(&proxy, api, body).await.inspect_err(|error| {
         // The message can quote the request.
         proxy.progress(number, &format!("refused: {}", printable(&error.message)));

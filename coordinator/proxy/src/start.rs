@@ -2,8 +2,10 @@
 
 use crate::args::ProxyArgs;
 use crate::error::StartError;
+use crate::guard::ClientKey;
 use crate::model::{Model, TrustedModel};
 use crate::proxy::{Proxy, Severity};
+use crate::sample::{self, Sample};
 use crate::seeds::Seeds;
 use crate::state::{CheckpointStore, private_folder};
 use crate::unproved::UnprovedTexts;
@@ -52,10 +54,20 @@ pub fn start(
     default_state: Option<PathBuf>,
     report: fn(Severity, &str),
 ) -> Result<Listening, StartError> {
+    let client_key = args
+        .client_key_file
+        .as_deref()
+        .map(ClientKey::read)
+        .transpose()?;
     if !args.listen.ip().is_loopback() {
-        let text = "--listen must be a loopback address such as 127.0.0.1:8100, because whoever \
-                    reaches the proxy can use its API key";
-        return Err(StartError::Input(text.to_owned()));
+        if client_key.is_none() {
+            let text = "without --client-key-file, --listen must be a loopback address such as \
+                        127.0.0.1:8100, because whoever reaches the proxy can use its API key";
+            return Err(StartError::Input(text.to_owned()));
+        }
+        let text = "the proxy has no TLS, so whoever is between it and its clients can read their key \
+                    and change their answers: keep that network private";
+        report(Severity::Warning, text);
     }
     let cannot_listen = |error: io::Error| {
         let address = args.listen;
@@ -81,13 +93,26 @@ pub fn start(
         let text = "the server has an older release: requests that it would misread are refused";
         report(Severity::Warning, text);
     }
-    if model.offer.has_upstream {
-        let text = "another engine generates this server's answers, and the proxy rejects the first \
-                    that is not exactly the model's";
+    if args.is_tolerant() {
+        let text = "a tolerance shows which model ran, not what it decided: the server can choose \
+                    among close answers, such as Yes and No";
+        report(Severity::Warning, text);
+    } else if model.offer.has_upstream {
+        let text = "another engine generates this server's answers, and without --tolerance the \
+                    proxy rejects the first that is not exactly the model's";
         report(Severity::Warning, text);
     }
-    if let Some(folder) = &args.evidence {
+    let open_sample = |share| Sample::open(&state, share, &args, &upstream.base, &model);
+    let sample = args.sample.map(open_sample).transpose()?.map(Arc::new);
+    let of_sample = sample.as_ref().map(|sample| sample.evidence_path());
+    let evidence = args.evidence.clone().or(of_sample);
+    if let Some(folder) = &evidence {
         evidence::open(folder, &model)?;
+        if !model.offer.signs_streams {
+            let text = "the server does not sign its streams, so an exported file cannot show others \
+                        that it gave a false answer";
+            report(Severity::Warning, text);
+        }
     }
     let listen_for = |kind| runtime.block_on(async { signal(kind) });
     Ok(Listening {
@@ -100,6 +125,10 @@ pub fn start(
             args,
             upstream,
             model,
+            client_key,
+            sample,
+            evidence,
+            prompts: Default::default(),
             seeds: Seeds::open(&state)?,
             checkpoints: CheckpointStore::open(&state)?,
             unproved: UnprovedTexts::open(&state)?,
@@ -126,6 +155,12 @@ impl Listening {
         self.proxy.model.id
     }
 
+    /// Returns the file that has the receipts of a sample, for `audit --receipts`.
+    #[must_use]
+    pub fn receipts(&self) -> Option<PathBuf> {
+        (self.proxy.sample.as_ref()).map(|sample| sample.receipts_path())
+    }
+
     /// Returns the result that `--json` prints.
     #[must_use]
     pub fn summary(&self) -> Value {
@@ -134,6 +169,7 @@ impl Listening {
             "address": self.address(), "server": proxy.upstream.base, "model": proxy.args.model,
             "model_id": hex::encode(proxy.model.id),
             "oldest_verifier": proxy.model.offer.level.unwrap_or_default(),
+            "receipts": self.receipts().map(|path| path.display().to_string()),
         })
     }
 
@@ -141,12 +177,17 @@ impl Listening {
     pub fn serve(mut self) {
         let listener = BoundedListener::new(self.listener, MAX_CONNECTIONS);
         self.runtime.block_on(async {
+            if let Some(sample) = &self.proxy.sample {
+                sample::resume(&self.proxy, sample);
+            }
             tokio::select! {
                 () = accept(&listener, &self.proxy) => {}
                 _ = self.interrupt.recv() => {}
                 _ = self.terminate.recv() => {}
             }
         });
+        self.proxy.save_sample();
+        self.proxy.show_statement();
         self.runtime.shutdown_background();
     }
 }

@@ -6,6 +6,7 @@ use crate::hold::{HoldBack, Part};
 use crate::prepare::Prepared;
 use crate::upstream::Upstream;
 use hyper::StatusCode;
+use obelysk_response::received::{MAX_PARSED_BYTES, is_signature, parsed_size};
 use obelysk_response::reply::{Kind, OLDEST_VERIFIER};
 use serde_json::Value;
 
@@ -15,11 +16,6 @@ const MAX_STREAM_BYTES: usize = 16 << 20;
 const MAX_LINE_BYTES: usize = 256 << 10;
 /// The additional length for each token in such a list: an id, or a text with its log-probability.
 const LISTED_TOKEN_BYTES: usize = 256;
-/// The limit on the memory of all parsed chunks. JSON can take a hundred times its length.
-const MAX_PARSED_BYTES: usize = 64 << 20;
-/// The memory of a parsed value, and of an object's first members.
-const VALUE_BYTES: usize = 32;
-const OBJECT_BYTES: usize = 640;
 /// A token can end a text, begin a call and add to it. A choice has a few chunks besides.
 const MAX_CHUNKS_PER_TOKEN: usize = 4;
 const MAX_OTHER_CHUNKS: usize = 16;
@@ -52,6 +48,9 @@ pub struct ReceivedStream {
     pub is_done: bool,
     pub created: u64,
     pub names_level: bool,
+    /// Whether a chunk says that another engine generated the answers.
+    pub names_engine: bool,
+    pub completion_tokens: usize,
     pub reasoning_tokens: usize,
     /// Whether a chunk has `obelysk`. Without that, the verifier accepts an answer at any level.
     has_claims: bool,
@@ -75,25 +74,6 @@ fn too_large() -> TurnError {
     ClientError::upstream("response_too_large", text).into()
 }
 
-/// Returns roughly how much memory JSON takes once it is parsed, without parsing it.
-fn parsed_size(json: &[u8]) -> usize {
-    let mut size = json.len();
-    let mut is_in_text = false;
-    let mut bytes = json.iter();
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'"' => is_in_text = !is_in_text,
-            b'\\' => drop(bytes.next()),
-            _ if is_in_text => {}
-            b'{' => size += OBJECT_BYTES,
-            b'[' => size += 4 * VALUE_BYTES,
-            b',' | b':' => size += VALUE_BYTES,
-            _ => {}
-        }
-    }
-    size
-}
-
 impl ReceivedStream {
     pub fn new(prepared: &Prepared) -> Self {
         let request = &prepared.request;
@@ -114,6 +94,8 @@ impl ReceivedStream {
             is_done: false,
             created: 0,
             names_level: false,
+            names_engine: false,
+            completion_tokens: 0,
             reasoning_tokens: 0,
             has_claims: false,
             kind: request.kind,
@@ -145,12 +127,13 @@ impl ReceivedStream {
             }
             self.line_start = self.bytes.len();
             let line = line.trim_ascii_end();
-            self.parsed_bytes += VALUE_BYTES + parsed_size(line);
+            self.parsed_bytes += parsed_size(line);
             if self.parsed_bytes > MAX_PARSED_BYTES {
                 return Err(too_large());
             }
             match line.strip_prefix(DATA) {
                 None if line.is_empty() || line == KEEP_ALIVE => {}
+                None if str::from_utf8(line).is_ok_and(is_signature) => {}
                 None => return Err(dishonest("a line is not an event's data")),
                 Some(DONE) if !self.has_claims => return Err(dishonest("it lacks `obelysk`")),
                 Some(DONE) => self.is_done = true,
@@ -181,6 +164,10 @@ impl ReceivedStream {
         self.created = chunk["created"].as_u64().unwrap_or(self.created);
         self.has_claims |= chunk["obelysk"].is_object();
         self.names_level |= !chunk["obelysk"][OLDEST_VERIFIER].is_null();
+        self.names_engine |= !chunk["obelysk"]["upstream"].is_null();
+        if let Some(tokens) = chunk["usage"]["completion_tokens"].as_u64() {
+            self.completion_tokens = tokens as usize;
+        }
         let details = &chunk["usage"]["completion_tokens_details"];
         if let Some(tokens) = details["reasoning_tokens"].as_u64() {
             self.reasoning_tokens = tokens as usize;

@@ -5,10 +5,12 @@ use crate::guard::has_content_type;
 use crate::prepare::Prepared;
 use crate::proxy::Proxy;
 use crate::reply::replace_call_ids;
+use crate::sample::Demand;
 use crate::stream::{Piece, ReceivedStream};
+use crate::verdict::Verdict;
 use crate::verify::Verification;
+use obelysk_response::receipt::SIGNED_STREAM_QUERY;
 use obelysk_response::reply::Kind;
-use obelysk_response::verify::{VerifiedResponse, printable};
 use reqwest::Method;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
@@ -19,7 +21,7 @@ pub enum Update {
     /// The server has begun to answer.
     Started,
     Text(Vec<Piece>),
-    Verified(Box<VerifiedResponse>, Box<ReceivedStream>),
+    Accepted(Box<Verdict>, Box<ReceivedStream>),
     Failed(ClientError),
 }
 
@@ -40,7 +42,7 @@ impl Turn {
         let (waiter, _waiting) = oneshot::channel();
         // This thread also acts on a rejection, so that none is lost if the client has just left.
         let conclude = move || match self.conclude(&stream, interruption, waiter) {
-            Ok(verified) => Update::Verified(Box::new(verified), Box::new(stream)),
+            Ok(verdict) => Update::Accepted(Box::new(verdict), Box::new(stream)),
             Err(error) => Update::Failed(self.proxy.fail(self.number, error)),
         };
         let outcome = tokio::task::spawn_blocking(conclude).await;
@@ -54,15 +56,24 @@ impl Turn {
         updates: &mpsc::Sender<Update>,
     ) -> Result<(), TurnError> {
         let Proxy { upstream, args, .. } = &*self.proxy;
-        let path = match self.prepared.request.kind {
-            Kind::Chat => "chat/completions",
-            _ => "completions",
+        let mut path = match self.prepared.request.kind {
+            Kind::Chat => "chat/completions".to_owned(),
+            _ => "completions".to_owned(),
         };
+        if self.proxy.evidence.is_some() && self.proxy.model.offer.signs_streams {
+            path = format!("{path}?{SIGNED_STREAM_QUERY}");
+        }
         let tokens = self.prepared.prompt_tokens();
-        (self.proxy).progress(self.number, &format!("sending a prompt of {tokens} tokens"));
+        let mut text = format!("sending a prompt of {tokens} tokens");
+        if let [prompt] = &self.prepared.prompts[..]
+            && let Some(difference) = self.proxy.prompts.add(self.number, &prompt.ids)
+        {
+            text += &format!(", {difference}");
+        }
+        self.proxy.progress(self.number, &text);
         let timed_out = |_| ClientError::timeout(args.timeout);
         let mut deadline = Instant::now() + args.idle_timeout();
-        let request = upstream.send(Method::POST, path, self.prepared.body.clone());
+        let request = upstream.send(Method::POST, &path, self.prepared.body.clone());
         let mut response = timeout_at(deadline, request).await.map_err(timed_out)??;
         if !has_content_type(response.headers(), "text/event-stream") {
             let text = "the server's response is not the requested stream in UTF-8";
@@ -91,7 +102,9 @@ impl Turn {
                 deadline = Instant::now() + args.idle_timeout();
             }
         }
-        (self.proxy).progress(self.number, "answered, waiting for the proof");
+        if self.proxy.sample.is_none() {
+            (self.proxy).progress(self.number, "answered, waiting for the proof");
+        }
         Ok(())
     }
 
@@ -100,45 +113,38 @@ impl Turn {
         stream: &ReceivedStream,
         interruption: Option<TurnError>,
         waiter: oneshot::Sender<()>,
-    ) -> Result<VerifiedResponse, TurnError> {
+    ) -> Result<Verdict, TurnError> {
         let Self {
             proxy, prepared, ..
         } = self;
         let started = Instant::now();
-        let verification = Verification::new(proxy, self.number, prepared, stream, waiter);
-        let mut verified = verification.run(interruption)?;
-        proxy.unproved.record(&verified, prepared.mark.as_ref())?;
+        let exchange = prepared.exchange(&stream.bytes);
+        let verification = Verification::new(proxy, self.number, &exchange, waiter);
+        let mut verdict = verification.run_turn(prepared, stream, interruption)?;
+        let mut outcome = "signed".to_owned();
+        if verdict.is_proved() {
+            outcome = format!("verified in {:.1} s", started.elapsed().as_secs_f64());
+        }
+        if let Some(sample) = &proxy.sample {
+            let drawn = sample.add_turn(self.number, prepared, &exchange, &verdict);
+            let unwritable =
+                |error| ClientError::internal(format!("it cannot store the sample: {error}"));
+            if let Some(name) = drawn.map_err(unwritable)? {
+                outcome += ", and drawn for a proof";
+                let demand = Demand {
+                    proxy: proxy.clone(),
+                    sample: sample.clone(),
+                    number: self.number,
+                    name,
+                };
+                tokio::spawn(demand.pursue());
+            }
+        }
+        proxy.unproved.record(&verdict, prepared.mark.as_ref())?;
         if proxy.model.offer.level.is_none() {
-            replace_call_ids(&mut verified, prepared);
+            replace_call_ids(&mut verdict, prepared);
         }
-        for (code, text) in verified.warning_codes.iter().zip(&verified.warnings) {
-            proxy.notice(format!("allowed by --allow {code}: {text}"));
-        }
-        let seconds = started.elapsed().as_secs_f64();
-        if let Some(reason) = &verified.not_compressed {
-            let reason = proxy.upstream.without_key(reason);
-            proxy.notice(format!("a proof is not compressed: {reason}"));
-        }
-        let text = format!("verified in {seconds:.1} s: {}", describe(&verified));
-        proxy.progress(self.number, &text);
-        Ok(verified)
+        proxy.show_verdict(self.number, &outcome, &verdict);
+        Ok(verdict)
     }
-}
-
-fn describe(verified: &VerifiedResponse) -> String {
-    let choices = || verified.choices.iter();
-    let tokens: usize = choices().map(|choice| choice.completion_tokens).sum();
-    let mut text = format!("{tokens} tokens");
-    let calls = choices().flat_map(|choice| &choice.message.tool_calls);
-    let names: Vec<_> = calls.map(|call| call.name.as_str()).collect();
-    if !names.is_empty() {
-        text += &format!(", calling {}", printable(&names.join(", ")));
-    }
-    if let Some(derivation) = choices().find_map(|choice| choice.derivation) {
-        text += &format!(", compressed with derivation {derivation}");
-    }
-    let inherited: usize = choices().map(|choice| choice.inherited_tokens).sum();
-    let prompts: usize = choices().map(|choice| choice.prompt_tokens).sum();
-    let new = (prompts + tokens).saturating_sub(inherited);
-    format!("{text} (new_tokens={new} inherited_tokens={inherited})")
 }

@@ -9,7 +9,7 @@ use crate::error::{ClientError, StartError};
 use crate::prepare::unverifiable;
 use crate::seeds::random;
 use crate::state::RecentFiles;
-use obelysk_response::verify::VerifiedResponse;
+use crate::verdict::Verdict;
 use obelysk_response::warnings::WarningCode;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -70,13 +70,9 @@ impl UnprovedTexts {
         self.0.touch(&mark.0).map_err(unusable)
     }
 
-    /// Records the texts of a turn as verified, and removes its mark.
-    pub(crate) fn record(
-        &self,
-        verified: &VerifiedResponse,
-        mark: Option<&Mark>,
-    ) -> Result<(), ClientError> {
-        for message in verified.choices.iter().map(|choice| &choice.message) {
+    /// Records the texts of an accepted turn, and removes its mark.
+    pub(crate) fn record(&self, verdict: &Verdict, mark: Option<&Mark>) -> Result<(), ClientError> {
+        for message in verdict.messages() {
             for text in [&message.content, &message.reasoning].into_iter().flatten() {
                 self.0.touch(&digest(text)).map_err(unusable)?;
             }

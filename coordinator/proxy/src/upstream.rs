@@ -8,6 +8,7 @@ use crate::error::{ClientError, StartError};
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, RETRY_AFTER};
 use obelysk_net::address::is_loopback_url;
+use obelysk_response::receipt::ProofStatement;
 use obelysk_response::verify::Download;
 use reqwest::{Method, Response, Url};
 use serde_json::Value;
@@ -191,6 +192,7 @@ impl Upstream {
         if status == StatusCode::UNAUTHORIZED {
             error.message += &format!(" (the proxy's key comes from --key-file or {KEY_VARIABLE})");
         }
+        error.statement = statement_in(&body).map(Box::new);
         error.retry_after_s = retry_after_s.map(|seconds| seconds.min(MAX_RETRY_AFTER_S));
         error
     }
@@ -233,6 +235,11 @@ impl Upstream {
             .with_detail(cause)
             .retryable()
     }
+}
+
+/// Reads the statement in a proof's state, or in the error that refuses a demand.
+pub fn statement_in(body: &Value) -> Option<ProofStatement> {
+    ProofStatement::read(body["statement"].as_str()?)
 }
 
 fn root_cause(mut error: &dyn std::error::Error) -> String {

@@ -8,7 +8,7 @@ use crate::owners::{Member, Membership, Owners, issue_member_key};
 use crate::routes::router;
 use crate::service::{MAX_OPERATIONS, Service};
 use crate::storage::Storage;
-use obelysk_endpoint::web::{accept_connections, load_tls};
+use obelysk_endpoint::web::{SHUTDOWN_GRACE, accept_connections, load_tls};
 use obelysk_net::identity::{FolderLock, Id, unix_now};
 use std::path::Path;
 use std::sync::mpsc::{Receiver, sync_channel};
@@ -104,7 +104,13 @@ impl Relay {
         }
         std::thread::spawn(move || keep_sweeping(&weak));
         let (stop, stopped) = watch::channel(false);
-        let accepting = accept_connections(listener, tls, router(service.clone()), stopped);
+        let accepting = accept_connections(
+            listener,
+            tls,
+            router(service.clone()),
+            stopped,
+            SHUTDOWN_GRACE,
+        );
         Ok(Self {
             service,
             stop,

@@ -270,6 +270,8 @@ fn all_jobs(shared: &Shared, snapshot: &ClusterSnapshot) -> BTreeMap<JobId, JobE
     drop(ledger);
     let times_left_ms = shared.observer.times_left_ms(&snapshot.view.jobs, nodes);
     for (job, time_left_ms) in snapshot.view.jobs.iter().zip(times_left_ms) {
+        // The estimate assumes a node that can work on the job.
+        let time_left_ms = time_left_ms.filter(|_| job.waiting_since_ms.is_none());
         let entry = JobEntry {
             job: job.job.0,
             model: job.model,

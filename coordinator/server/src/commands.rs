@@ -246,6 +246,8 @@ pub(super) struct ClusterSnapshot {
     pub(super) view: View,
     /// All machines seen since the scheduler started.
     pub(super) machines: BTreeMap<NodeId, NodeSummary>,
+    /// The time since the scheduler started, in seconds.
+    pub(super) uptime_s: u64,
 }
 
 /// A machine's key, name and state.
@@ -254,6 +256,22 @@ pub(super) struct NodeSummary {
     pub(super) key: NodeKeyId,
     pub(super) name: String,
     pub(super) state: NodeState,
+    pub(super) departure: Option<Departure>,
+}
+
+/// The end of a node's last session.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Departure {
+    pub(super) at: Instant,
+    /// Whether the node said that it leaves.
+    pub(super) is_clean: bool,
+}
+
+impl Departure {
+    pub(super) fn now(is_clean: bool) -> Self {
+        let at = Instant::now();
+        Self { at, is_clean }
+    }
 }
 
 /// The scheduler's command queue while it is running here, or else the reason why commands are

@@ -35,7 +35,7 @@ use obelysk_wire::{Goodbye, MAX_TEXT_BYTES, Message, Refused};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use crate::accounts::Accounts;
-use crate::commands::Command;
+use crate::commands::{Command, Departure};
 use crate::delivery::record::{Deliveries, event_name};
 use crate::evidence::Evidence;
 use crate::observer::{NodeLabel, Observer};
@@ -453,6 +453,7 @@ impl Scheduler {
                     .take_if(|handle| handle.session == session)
                     .is_some()
                 {
+                    record.departure = Some(Departure::now(clean));
                     self.feed(if clean {
                         Input::NodeLeft { node }
                     } else {

@@ -90,6 +90,9 @@ pub(crate) enum Command {
     /// Verify a server's responses for any client, and hold back tool calls until they are proved.
     #[cfg(feature = "serve")]
     Proxy(Box<obelysk_proxy::ProxyArgs>),
+    /// Write the turns that `proxy` has kept as one file, which anyone can check with `verify`.
+    #[cfg(feature = "serve")]
+    Export(obelysk_proxy::ExportArgs),
     /// Manage API keys for `serve`.
     #[cfg(feature = "serve")]
     #[command(subcommand)]
@@ -105,7 +108,7 @@ pub(crate) enum Command {
     #[cfg(feature = "serve")]
     #[command(subcommand)]
     Relay(RelayCommand),
-    /// Verify a proof; exits with 0 only if it is accepted.
+    /// Verify a proof, or the file of a run; exits with 0 only if it is accepted.
     Verify(Box<VerifyArgs>),
     /// Compress a proof to about 0.4 MB, by proving that it is valid.
     Compress(crate::cli::proving::compress::CompressArgs),
@@ -664,8 +667,8 @@ pub(crate) struct GenerateArgs {
 /// Arguments of `verify`.
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
-    /// Proof file, or with `--batch` a folder that `score` wrote. Put the proofs that it continues before
-    /// it, oldest first. The verdict and all requirements concern only the last one.
+    /// Proof file, a run file from `export`, or with `--batch` a folder that `score` wrote. Put the proofs
+    /// that a proof continues before it, oldest first. The verdict and all requirements concern only the last one.
     #[arg(value_name = "PROOF", required = true)]
     pub proofs: Vec<PathBuf>,
     /// The model that the proof must be for: a registered name or folder, a `registered.obr` file,
@@ -792,6 +795,13 @@ pub(crate) struct VerifyArgs {
     /// Options that accept warnings.
     #[command(flatten)]
     pub warnings: crate::cli::proving::strict::StrictArgs,
+    /// Generate a run file's unproved answers again, with the weights of `--model`. That confirms
+    /// them, or convicts the server by its signature.
+    #[arg(long, conflicts_with = "batch")]
+    pub rerun: bool,
+    /// The long flags on the command line.
+    #[arg(skip)]
+    pub given_flags: Vec<String>,
 }
 
 impl VerifyArgs {

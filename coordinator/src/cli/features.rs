@@ -33,6 +33,7 @@ const FEATURES: [Feature; 3] = [
         commands: &[
             "serve",
             "proxy",
+            "export",
             "key",
             "log",
             "audit",

@@ -119,6 +119,8 @@ fn run_command(out: &Out, home: &Home, command: Command) -> Result<(), Failure> 
         #[cfg(feature = "serve")]
         Command::Proxy(args) => serving::proxy::run(out, home, *args),
         #[cfg(feature = "serve")]
+        Command::Export(args) => serving::export::run(out, &args),
+        #[cfg(feature = "serve")]
         Command::Key(command) => serving::keys::run(out, home, command),
         #[cfg(feature = "serve")]
         Command::Log(command) => serving::log::run(out, home, &command),

@@ -41,7 +41,7 @@ const HOME_INPUTS: [&str; 9] = [
 ];
 /// No command reads such a file from a model's folder or a state folder that it could not make again.
 /// So an output in there may replace an earlier one.
-const RESULT_EXTENSIONS: [&str; 4] = ["html", "obc", "obk", "tar"];
+const RESULT_EXTENSIONS: [&str; 5] = ["html", "obc", "obk", "obx", "tar"];
 
 /// A path, with the argument that gave it.
 struct NamedPath {

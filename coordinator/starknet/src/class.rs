@@ -4,7 +4,7 @@
 use crate::ChainError;
 use crate::abi::Abi;
 use crate::error::shorten;
-use starknet_rust_core::types::contract::{CompiledClass, SierraClass};
+use starknet_rust_core::types::contract::{CompiledClass, SierraClass, SierraClassDebugInfo};
 use starknet_rust_core::types::{Felt, FlattenedSierraClass};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -75,6 +75,31 @@ impl Artifact {
         })
     }
 
+    /// Gives the ABI the layout of a compiled class. A local node hashes every ABI in that layout,
+    /// whichever it was sent, and so would refuse the signature of another hash.
+    pub(crate) fn with_standard_abi_layout(self) -> Result<Self, ChainError> {
+        let abi_error =
+            |reason: String| ChainError::Input(format!("the class's ABI: {}", shorten(&reason)));
+        let class = Arc::unwrap_or_clone(self.class);
+        let compiled = SierraClass {
+            abi: serde_json::from_str(&class.abi).map_err(|e| abi_error(e.to_string()))?,
+            sierra_program: class.sierra_program,
+            contract_class_version: class.contract_class_version,
+            entry_points_by_type: class.entry_points_by_type,
+            sierra_program_debug_info: SierraClassDebugInfo {
+                type_names: Vec::new(),
+                libfunc_names: Vec::new(),
+                user_func_names: Vec::new(),
+            },
+        };
+        let class = compiled.flatten().map_err(|e| abi_error(e.to_string()))?;
+        Ok(Self {
+            hash: class.class_hash(),
+            class: Arc::new(class),
+            ..self
+        })
+    }
+
     /// Returns the class hash.
     pub fn hash(&self) -> Felt {
         self.hash
@@ -113,7 +138,7 @@ impl Artifact {
     }
 }
 
-/// Parses a Sierra class. A node returns the ABI as the string that the class hash covers, so that
+/// Parses a Sierra class. A public node returns the ABI as the string that the class hash covers, so that
 /// string is kept as it is.
 fn parse_sierra(json: &[u8]) -> Result<FlattenedSierraClass, String> {
     serde_json::from_slice(json).or_else(|_| {

@@ -521,9 +521,12 @@ impl FeeArgs {
 }
 
 async fn declare(args: &DeclareArgs) -> Result<Report, ChainError> {
-    let artifact = Artifact::read(&args.sierra, &args.casm)?;
+    let mut artifact = Artifact::read(&args.sierra, &args.casm)?;
     let account = args.pay.load()?;
     let chain = args.pay.node.connect().await?;
+    if chain.is_local() {
+        artifact = artifact.with_standard_abi_layout()?;
+    }
     let class = artifact.hash();
     if args.pay.fee.dry_run {
         let estimates = declare::estimate_with_libraries(&chain, &account, &artifact).await?;

@@ -21,13 +21,14 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 /// Commands that keep running until the end of their page.
-const SERVICES: [&str; 3] = [
+const SERVICES: [&str; 4] = [
     "obelysk serve",
+    "obelysk proxy",
     "obelysk coordinator serve",
     "obelysk node join",
 ];
 /// Text that stands for a value from an earlier output, and what precedes that value there.
-const PLACEHOLDERS: [(&str, &str); 7] = [
+const PLACEHOLDERS: [(&str, &str); 8] = [
     ("ADDRESS", "\naddress "),
     ("TOKEN", "\nobelysk node join "),
     ("JOB", "obelysk cluster job wait "),
@@ -35,6 +36,7 @@ const PLACEHOLDERS: [(&str, &str); 7] = [
     ("ROOT", "\nroot "),
     ("ID", "\"id\":\""),
     ("http://127.0.0.1:8000/v1", "\nAPI base URL "),
+    ("http://127.0.0.1:8100/v1", "\nAPI base URL "),
 ];
 /// The beginnings of lines whose rest depends on the model or the port. The guides show what a
 /// reader gets with the published model, which the toy cannot print.
@@ -161,6 +163,7 @@ impl Session {
             ("HEX", RANDOMNESS),
             ("0.0.0.0:7450", "127.0.0.1:0 --config quiet.toml"),
             ("c1.example", "127.0.0.1"),
+            ("obelysk proxy", "obelysk proxy --listen 127.0.0.1:0"),
             ("obelysk serve", "obelysk serve --port 0 --batch-wait 1s"),
             ("~/.local/share/obelysk", "home"),
         ];
@@ -207,9 +210,12 @@ impl Session {
     }
 
     /// Records the values of placeholders that an output contains.
-    fn learn(&mut self, output: &str) {
+    fn learn(&mut self, output: &str, is_proxy: bool) {
         for (name, prefix) in PLACEHOLDERS {
-            if let Some((_, rest)) = output.split_once(prefix)
+            // A proxy prints its URL as its server does.
+            let is_other_url = name.starts_with("http") && name.contains(":8100") != is_proxy;
+            if !is_other_url
+                && let Some((_, rest)) = output.split_once(prefix)
                 && let Some((value, _)) = rest.trim_start().split_once([' ', '"', '\n'])
             {
                 self.values.insert(name, value.to_owned());
@@ -229,7 +235,7 @@ impl Session {
                 "\n{}",
                 String::from_utf8_lossy(&std::fs::read(&log).unwrap())
             );
-            self.learn(&output);
+            self.learn(&output, step.command.starts_with("obelysk proxy"));
             let mut lines = output.lines();
             let missing = step.expected_lines.iter().find(|expected| {
                 let pattern = self.substitute(expected);
@@ -300,6 +306,7 @@ fn arguments(line: &str) -> Vec<String> {
             "ROOT" => format!("1:{RANDOMNESS}{RANDOMNESS}"),
             "HEX" => RANDOMNESS.to_owned(),
             "MODEL_ID" => RANDOMNESS.repeat(2),
+            "LOG_KEY" => obelysk_sdk::LogKey::from_bytes([7; 32]).to_string(),
             "N" => "2".to_owned(),
             // The shell expands a variable. A number suits every other argument that the manual gives so.
             "$KEY" => "0x2".to_owned(),

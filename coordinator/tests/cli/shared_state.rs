@@ -350,7 +350,15 @@ fn a_stored_state_opens() {
         "Authorization: Bearer {}",
         expected["api_key"].as_str().unwrap()
     );
-    let proofs = server.get("/v1/proofs", &[&bearer]).json();
+    let mut proofs = server.get("/v1/proofs", &[&bearer]).json();
+    for state in proofs["data"].as_array_mut().unwrap() {
+        // The stored states have neither `usage` nor `statement`.
+        let is_proved = state["state"] == "proved";
+        let fields = state.as_object_mut().unwrap();
+        let usage = fields.remove("usage").unwrap();
+        assert_eq!(usage["proved_tokens"].as_u64() > Some(0), is_proved);
+        assert_eq!(fields.remove("statement").unwrap().is_string(), is_proved);
+    }
     assert_eq!(proofs["data"], expected["proofs"]);
     let checked = site.run("log check").expect(0).json();
     for key in ["root", "key", "erased"] {

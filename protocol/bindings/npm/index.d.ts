@@ -430,6 +430,53 @@ export interface VerifiedReceipt {
  */
 export function verifyReceipt(request: object | string, response: object | string, logKey: string, options?: ReceiptOptions): Promise<VerifiedReceipt>;
 
+/** What a run file shows about a step. `docs/reference/run-files.md` explains each. */
+export type Outcome = "proved" | "reproduced" | "unproved" | "refused" | "invalid" | "false";
+
+/** The verdict on a run file. A `Rejected` has it as `verdict`, unless the whole file is refused. */
+export interface RunVerdict {
+  accepted: boolean;
+  reason: string | null;
+  /** The gravest outcome of a step. */
+  outcome: Outcome;
+  summary: string;
+  modelId: string;
+  logKey: string | null;
+  /** Whether that key is the option `logKey`. The file's own may be its author's. */
+  logKeyPinned: boolean;
+  steps: number;
+  counts: Record<Outcome, number>;
+  /** The first steps of each outcome that has a reason. */
+  findings: { step: number; outcome: Outcome; reason: string; proofId: string | null }[];
+  warnings: string[];
+  warningCodes: string[];
+}
+
+/**
+ * Verifies every step of a run file. It downloads nothing.
+ * @throws {Rejected} with the reason
+ */
+export function verifyRun(
+  file: Uint8Array,
+  modelId: string,
+  options?: Pick<ResponseOptions, "module" | "strict" | "allow" | "defaultSampling" | "tolerance" | "weightsChecked" | "logKey" | "key">,
+): Promise<RunVerdict>;
+
+/** One chat or text completion in a run file. */
+export interface RunStep {
+  /** The two bodies, exactly as they were sent and received. */
+  request: string;
+  response: string;
+  /** The `statement` in the state of each answer's proof. */
+  statements?: string[];
+  /** The proofs that its own continue and that no earlier step has, the oldest first. */
+  parents?: Uint8Array[];
+  proofs?: Uint8Array[];
+}
+
+/** Writes a run file. The option `files` must have the model's files. */
+export function writeRun(run: { modelId: string; logKey?: string; steps: RunStep[] }, options: Pick<ResponseOptions, "module" | "files">): Promise<Uint8Array>;
+
 /** A model id that this project computed from published weights. */
 export interface KnownModel {
   /** The name that stands for this id, and for those of the preset's other releases. */
@@ -451,11 +498,11 @@ export interface RecordedExchange {
   response: Uint8Array;
 }
 
-/** Without `server`, proofs come from where each request went, with its API key. */
+/** Without `server`, proofs come from where each request went. Downloads from that origin have the request's options, headers and query. */
 export interface RecorderOptions extends Omit<ResponseOptions, "sentAt" | "raw"> {
   /** Each request's route gives its API. */
   api?: never;
-  /** The function that sends the recorded requests, and asks each server for its list of models. Default: the global one. */
+  /** The function that sends the recorded requests, asks each server for its list of models, and downloads from it. Default: the global one. */
   fetch?: typeof fetch;
   /** Add `oldest_verifier`, `continued_proofs` and a random `cache_salt` to a request if its server knows them, and a random seed if it is sampled without one. Default: true. */
   addFields?: boolean;
@@ -464,19 +511,43 @@ export interface RecorderOptions extends Omit<ResponseOptions, "sentAt" | "raw">
    * fails with the verifier's error, and after a rejection so do all later ones. Default: false.
    */
   verifyEach?: boolean;
+  /**
+   * A share of the tokens, such as "1%". The client then gets a response once its receipt is checked, and the proofs of about that share
+   * are demanded in the background. Requests fail after a false answer, and while a proof is refused or late. A folder of `checkpoints`
+   * also keeps the sample for later processes.
+   */
+  sample?: string;
+  /** The seconds after its draw from which a missing proof is late. Default: 3600. */
+  proofDeadline?: number;
 }
 
-/** Records every answer that its `fetch` gets from one model. It retains all bodies, so use one for each run of an agent. */
+/** The counts of a sample since it began, and their meaning. */
+export interface SampleReport {
+  statement: string;
+  /** With a confidence of 99 %, fewer answers than this are false. Null while the sample is too small, and after a rejection. */
+  detectable: number | null;
+  answers: number;
+  demanded: number;
+  proved: number;
+  /** The number of demands that the server has refused, or has not met by their deadline. */
+  overdue: number;
+  rejected: boolean;
+}
+
+/** Records every answer that its `fetch` gets from one model. It retains all bodies, so use one for each run of an agent, unless it has a `sample`. */
 export class Recorder {
   constructor(modelId: string, options?: RecorderOptions);
   /** Give this to your client as its `fetch`. */
   readonly fetch: typeof fetch;
-  /** The exchanges so far, in the order in which their responses began. HTTP errors are left out. */
+  /** The exchanges so far, in the order in which their responses began. HTTP errors are left out. With a sample, the drawn ones without a valid proof, and one that was rejected on arrival. */
   readonly exchanges: RecordedExchange[];
   /**
    * Waits for the proofs of all `exchanges`, and returns their verdicts. A later call verifies only what is new.
+   * With a sample, it waits for the proofs of the drawn answers, and returns only the verdicts of proved ones.
    * @throws {Rejected | RequestFailed | NotProved} like `verifyResponse`
    * @throws {Error} if nothing was recorded
    */
   verify(): Promise<VerifiedResponse[]>;
+  /** Returns what the sample has shown so far. */
+  sampleReport(): Promise<SampleReport>;
 }

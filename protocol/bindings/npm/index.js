@@ -50,6 +50,16 @@ const EXCHANGE_OPTIONS = ["sentAt", "raw", "api"];
 const RECEIPT_OPTIONS = [...SHARED_OPTIONS, ...EXCHANGE_OPTIONS, "modelId"];
 const RECORDER_OPTIONS = [...SHARED_OPTIONS, "server", "apiKey", "files", "proofs", "timeout", "tolerance", "unfinished", "weightsChecked", "maxBytes", "logKey", "checkpoints", "compressed", "key", "keyList"];
 const RESPONSE_OPTIONS = [...RECORDER_OPTIONS, ...EXCHANGE_OPTIONS];
+/** With this many open demands, a recorder's requests fail until the server has caught up. */
+const MAX_OPEN_DEMANDS = 256;
+const PROOF_DEADLINE_S = 3600;
+/** After a start, a demand has this long even if its deadline passed while no recorder ran. */
+const GRACE_S = 60;
+/** The longest pause between attempts. Those go on while a demand is open, because a late proof still clears the server. */
+const MAX_PAUSE_S = 60;
+/** A recorder with a sample can run without end, so it remembers only this many stored items and calls. */
+const MAX_SAMPLE_HISTORY = 4096;
+const NOTHING_RECORDED = "no answer was recorded: give the recorder's fetch to your client";
 /** The time that a server may go without progress, unless the caller limits the whole time. */
 const TIMEOUT_S = 600;
 const RETRY_DELAY_S = 1;
@@ -71,6 +81,7 @@ const LEVELS = ["0.2.2"];
 const APIS = { "chat/completions": "chat", completions: "completions", responses: "responses", messages: "messages" };
 const GENERATION_ROUTE = new RegExp(`/(${Object.keys(APIS).join("|")})$`);
 const ROUTE_WITHOUT_ANSWER = /\/(proofs\/[^/]+|messages\/count_tokens)$/;
+const BODY_HEADERS = ["content-encoding", "content-length", "content-type", "idempotency-key", "transfer-encoding"];
 /** A request waits for the list of models, which a server has at hand. */
 const LISTING_TIMEOUT_S = 10;
 /** Enough for thousands of models. */
@@ -183,9 +194,10 @@ export async function verifyResponse(request, response, modelId, options = {}) {
 
 /**
  * `retained` has a model's files and the latest proof from earlier calls, because answers share them.
- * Without `mayWait`, the result is undefined if a proof is not ready.
+ * Without `mayWait`, the result is undefined if a proof is not ready. `sender` says how a recorded request was sent.
+ * With `draw`, which has the `share` and the `state` of a sample, only the receipt is checked, and the result is the verifier's `sampled`.
  */
-async function verifyExchange(request, response, modelId, options, { retained, mayWait }) {
+async function verifyExchange(request, response, modelId, options, { retained, mayWait, sender, draw }) {
   const { server, apiKey, files = {}, proofs = [], timeout, module, checkpoints, ...checks } = options;
   if ("keyList" in checks) checks.keyList = keyListDigits(checks.keyList);
   if (timeout !== undefined && !(typeof timeout === "number" && timeout >= 0)) throw new TypeError("timeout must be a number of seconds");
@@ -206,6 +218,7 @@ async function verifyExchange(request, response, modelId, options, { retained, m
   for (;;) {
     const { listing, contents } = concatenate(found, givenProofs);
     call.checkpoints = [...held].map(([id, data]) => ({ id, data }));
+    if (draw) call.sample = { ...draw, random: crypto.getRandomValues(new Uint32Array(1))[0] };
     let result;
     try {
       result = library.invoke("obelysk_verify_response", jsonBytes({ ...call, files: listing }), ...bodies, contents);
@@ -216,6 +229,11 @@ async function verifyExchange(request, response, modelId, options, { retained, m
     for (const { id, data } of result.checkpoints ?? []) {
       held.set(id, data);
       store.add({ id, data: fromHex(data) });
+    }
+    if (result.sampled) {
+      const { state = draw.state, receipt, ...sampled } = result.sampled;
+      draw.state = state;
+      return { ...camelCaseKeys(sampled), receipt: receipt && verdictOf(receipt) };
     }
     if (result.verified) {
       const verified = verdictOf(result.verified);
@@ -232,7 +250,7 @@ async function verifyExchange(request, response, modelId, options, { retained, m
       if (lookUp(file.checkpoint)) continue;
       if (file.delay_s > 0 && !mayWait) return undefined;
       deadline.follow(file);
-      const body = retained.get(file.name) ?? (await downloadPatiently(addressOf(server, apiKey), file, deadline, mayWait));
+      const body = retained.get(file.name) ?? (await downloadPatiently(routeTo(addressOf(server, apiKey), sender), file, deadline, mayWait));
       if (!body) return undefined;
       found.set(file.name, body);
       // A proof is named by its digest, whereas its state changes.
@@ -258,6 +276,28 @@ export async function verifyReceipt(request, response, logKey, options = {}) {
   return verdictOf((await textLibrary(module)).invoke("obelysk_verify_receipt", jsonBytes(call), ...bodies).verified);
 }
 
+/** Verifies every step of a run file. A rejection has the `verdict` too, unless the whole file is refused. */
+export async function verifyRun(file, modelId, options = {}) {
+  const { module, ...checks } = copyOptions(options, ["module", "strict", "allow", "defaultSampling", "tolerance", "weightsChecked", "logKey", "key"]);
+  const call = { model_id: word("modelId", modelId), options: jsonOptions(checks) };
+  const verdict = camelCaseKeys((await textLibrary(module)).invoke("obelysk_verify_run", jsonBytes(call), bytesOf(file, "the file")).verdict);
+  if (!verdict.accepted) throw Object.assign(new Rejected(verdict.reason), { verdict, warningCodes: verdict.warningCodes });
+  return verdict;
+}
+
+/** Returns the bytes of a run file with these steps. `index.d.ts` describes them. */
+export async function writeRun({ modelId, logKey, steps }, options = {}) {
+  const { module, files = {} } = copyOptions(options, ["module", "files"]);
+  const parts = steps.map(({ parents = [], proofs = [] }) => [parents, proofs].map((list) => list.map((proof) => bytesOf(proof, "a proof"))));
+  const entry = ({ request, response, statements = [] }, index) => {
+    const [parents, proofs] = parts[index].map((list) => list.map((proof) => proof.length));
+    return { request, response, statements, parents, proofs };
+  };
+  const { listing, contents } = concatenate(selectFiles(files, ["registered.obr", ...MODEL_FILES]), parts.flat(2));
+  const call = { model_id: word("modelId", modelId), log_key: logKey, files: listing, steps: steps.map(entry) };
+  return Uint8Array.fromHex((await textLibrary(module)).invoke("obelysk_write_run", jsonBytes(call), contents).file);
+}
+
 /** Records every answer that its `fetch` gets from one model, and verifies them all. */
 export class Recorder {
   #modelId;
@@ -267,19 +307,30 @@ export class Recorder {
   #history;
   #recordings = [];
   #retained = new Map();
-  #verifyEach;
+  #holdsAnswers;
   #rejection;
+  #sample;
+  /** How the latest request to each base URL was sent. A stored demand has no credentials, so it borrows those. */
+  #latestSenders = new Map();
 
   constructor(modelId, options = {}) {
-    const { fetch: send = (...given) => fetch(...given), addFields = true, verifyEach = false, storedItems = {}, ...others } = copyOptions(options, [...RECORDER_OPTIONS, "fetch", "addFields", "verifyEach"]);
+    const all = copyOptions(options, [...RECORDER_OPTIONS, "fetch", "addFields", "verifyEach", "sample", "proofDeadline"]);
+    const { fetch: send = (...given) => fetch(...given), addFields = true, verifyEach = false, sample, proofDeadline, storedItems = {}, ...others } = all;
+    const hasSample = sample !== undefined;
     if (typeof addFields !== "boolean") throw new TypeError("addFields must be true or false");
     if (typeof verifyEach !== "boolean") throw new TypeError("verifyEach must be true or false");
-    this.#verifyEach = verifyEach;
+    if (verifyEach && hasSample) throw new TypeError("verifyEach proves every answer, so it cannot be combined with a sample");
+    this.#holdsAnswers = verifyEach || hasSample;
     this.#modelId = word("modelId", modelId);
     this.#options = { ...others, checkpoints: storeOf(others.checkpoints) };
     this.#send = send;
-    this.#history = new History(storedItems);
-    if (addFields) this.#additions = new Additions(send, this.#options.checkpoints.salt?.(randomHex()) ?? randomHex());
+    this.#history = new History(storedItems, hasSample ? MAX_SAMPLE_HISTORY : Infinity);
+    const { checkpoints, module, logKey } = this.#options;
+    if (addFields) this.#additions = new Additions(send, checkpoints.salt?.(randomHex()) ?? randomHex(), hasSample);
+    if (!hasSample) return;
+    const store = checkpoints.sample?.(modelId) ?? new MemorySampleStore();
+    this.#sample = new Sample({ share: sample, deadlineS: proofDeadline, store, module, prove: (demand, mayWait) => this.#proveDemand(demand, mayWait) });
+    if (logKey) this.#sample.requireKey(logKey, { pins: false });
   }
 
   fetch = async (input, init) => {
@@ -291,6 +342,11 @@ export class Recorder {
     if (this.#rejection) throw this.#rejection;
     const request = new Request(input, init);
     const headers = new Headers(request.headers);
+    const sender = { send, init: withoutBody({ ...init, headers }), target: new URL(request.url) };
+    if (this.#sample) {
+      this.#latestSenders.set(baseUrlOf(sender.target.href.replace(/[?#].*/, "")), sender);
+      await this.#sample.check();
+    }
     const given = new Uint8Array(await request.arrayBuffer());
     const { body = given, onFailure } = (await this.#additions?.prepare(request, given, init)) ?? {};
     if (body !== given && headers.has("content-length")) headers.set("content-length", body.length);
@@ -302,15 +358,14 @@ export class Recorder {
       if (!(response?.status < 400)) onFailure?.();
     }
     if (response.status >= 400) return response;
-    const key = apiKeyOf(headers);
-    const recording = { url: request.url.replace(/[?#].*/, ""), sentAt, request: body, key, chunks: [], hasEnded: !response.body, isOk: response.ok };
+    const recording = { url: request.url.replace(/[?#].*/, ""), sentAt, request: body, sender, chunks: [], hasEnded: !response.body, isOk: response.ok };
     recording.contentType = contentTypeOf(response);
-    if (this.#verifyEach) {
+    if (this.#holdsAnswers) {
       try {
         const received = new Uint8Array(await response.arrayBuffer());
         Object.assign(recording, { chunks: [received.slice()], hasEnded: true });
         await unlessAborted(() => this.#verifyOnArrival(recording), request.signal);
-        this.#recordings.push(recording);
+        if (!this.#sample) this.#recordings.push(recording);
         return withBody(response, received);
       } catch (error) {
         onFailure?.();
@@ -323,12 +378,19 @@ export class Recorder {
   };
 
   get exchanges() {
-    return this.#usedRecordings().map(({ url, sentAt, request, chunks }) => ({ url, sentAt, request, response: join(chunks) }));
+    const demands = this.#sample?.demands() ?? [];
+    return [...demands.map(({ exchange }) => exchange), ...this.#usedRecordings().map(exchangeOf)];
+  }
+
+  async sampleReport() {
+    if (!this.#sample) throw new Error('this recorder has no sample: create it with one, such as { sample: "1%" }');
+    return this.#sample.report();
   }
 
   async verify() {
+    if (this.#sample) return this.#sample.verify();
     const recordings = this.#usedRecordings();
-    if (recordings.length === 0) throw new Error("no answer was recorded: give the recorder's fetch to your client");
+    if (recordings.length === 0) throw new Error(NOTHING_RECORDED);
     // A server proves steps together only if all are demanded before a client waits for one.
     for (const mayWait of [false, true]) {
       for (const [index, recording] of recordings.entries()) {
@@ -346,12 +408,13 @@ export class Recorder {
 
   async #verifyOnArrival(recording) {
     try {
-      await this.#verify(recording, true);
+      await (this.#sample ? this.#addToSample(recording) : this.#verify(recording, true));
     } catch (error) {
       this.#retained = new Map();
       // After any other error the client may retry, since it has not seen this answer.
       if (error instanceof Rejected) {
         this.#rejection = error;
+        if (this.#sample) this.#sample.rejection = error;
         this.#recordings.push(recording);
       }
       throw error;
@@ -364,26 +427,292 @@ export class Recorder {
   }
 
   async #verify(recording, mayWait) {
-    const { url, sentAt, request, key, chunks, isOk, contentType } = recording;
-    // The client may take its answer from the target, with a GET request that is not recorded.
-    if (!isOk) throw new RequestFailed(`${url} redirects, so use the final address as the base URL`);
-    if (!isAnswerType(contentType, asksForStream(request))) {
-      throw new Rejected(`the response's Content-Type is '${printable(contentType)}', so a client may not read it as JSON in UTF-8`);
-    }
-    const { length } = chunks;
+    checkReading(recording);
+    const { length } = recording.chunks;
     if (recording.verifiedChunks === length) return;
-    // A request's API key goes only to the server that has already received it.
-    const { server, apiKey } = this.#options;
-    const source = server ? {} : { server: url.replace(/(\/chat)?\/[^/]*$/, ""), apiKey: apiKey ?? key };
-    const response = join(chunks);
-    const run = (more) => verifyExchange(request, response, this.#modelId, { ...this.#options, ...source, sentAt, raw: true, ...more }, { retained: this.#retained, mayWait });
-    const api = APIS[GENERATION_ROUTE.exec(url)?.[1]];
+    const exchange = exchangeOf(recording);
+    const run = (more) => this.#verifyExchange(exchange, more, { mayWait, sender: recording.sender });
     // A module that the caller compiled may be of a release without these options.
     const runWithout = (error) => (error.message === "there is no option api" ? run({}) : Promise.reject(error));
-    const verdict = await run(api && { api, storedItems: this.#history.itemsFor(request) }).catch(runWithout);
+    const verdict = await run(this.#optionsFor(exchange)).catch(runWithout);
     if (!verdict) return;
     this.#history.add(verdict);
     Object.assign(recording, { verdict, verifiedChunks: length });
+  }
+
+  async #addToSample(recording) {
+    checkReading(recording);
+    const exchange = exchangeOf(recording);
+    const { sender } = recording;
+    const route = routeTo(addressOf(this.#serverOf(exchange), this.#options.apiKey), sender);
+    const own = { ...this.#optionsFor(exchange), tolerance: this.#options.tolerance ?? 0 };
+    const logKey = this.#options.logKey ?? (await this.#sample.logKey(route));
+    const run = (draw) => this.#verifyExchange(exchange, { ...own, logKey }, { mayWait: true, sender, draw });
+    this.#history.add(await this.#sample.add({ exchange, options: own, logKey }, run));
+  }
+
+  /** The receipt was checked before the draw. A demand has its own tolerance, because another could clear a false answer. */
+  #proveDemand({ exchange, options }, mayWait) {
+    return this.#verifyExchange(exchange, options, { mayWait, sender: this.#latestSenders.get(baseUrlOf(exchange.url)) }).catch((error) => {
+      this.#retained = new Map();
+      throw error;
+    });
+  }
+
+  #serverOf({ url }) {
+    return this.#options.server || baseUrlOf(url);
+  }
+
+  #optionsFor({ url, request }) {
+    const api = APIS[GENERATION_ROUTE.exec(url)?.[1]];
+    return api ? { api, storedItems: this.#history.itemsFor(request) } : {};
+  }
+
+  #verifyExchange(exchange, more, how) {
+    const options = { ...this.#options, server: this.#serverOf(exchange), sentAt: exchange.sentAt, raw: true, ...more };
+    return verifyExchange(exchange.request, exchange.response, this.#modelId, options, { retained: this.#retained, ...how });
+  }
+}
+
+const baseUrlOf = (url) => url.replace(/(\/chat)?\/[^/]*$/, "");
+const exchangeOf = ({ url, sentAt, request, chunks }) => ({ url, sentAt, request, response: join(chunks) });
+
+/** Throws if a client could take another answer from a recording than the verifier. */
+function checkReading({ url, request, isOk, contentType }) {
+  // The client may take its answer from the target, with a GET request that is not recorded.
+  if (!isOk) throw new RequestFailed(`${url} redirects, so use the final address as the base URL`);
+  if (!isAnswerType(contentType, asksForStream(request))) {
+    throw new Rejected(`the response's Content-Type is '${printable(contentType)}', so a client may not read it as JSON in UTF-8`);
+  }
+}
+
+/** Keeps a recorder's sample, and pursues its demands. The module has the rule of the draws, and the statement. `python/obelysk/_sample.py` does the same. */
+class Sample {
+  /** It ends this recorder's run. Only a false proof also ends the stored sample. */
+  rejection;
+  #draw;
+  #deadlineS;
+  #store;
+  #module;
+  #prove;
+  #graceUntil;
+  #verdicts = [];
+  #failures = new Map();
+  #refused = new Set();
+  #storeFailure;
+  #isShareChecked = false;
+  #isPursuing = false;
+  /** The latest round of attempts. The next waits for it. */
+  #round = Promise.resolve();
+  /** Ends the pause after a round. */
+  #wake;
+
+  /** `prove(demand, mayWait)` returns a verdict, or nothing if the proof is unfinished and it may not wait. */
+  constructor({ share, deadlineS = PROOF_DEADLINE_S, store, module, prove }) {
+    if (typeof share !== "string") throw new TypeError('sample must be a percentage with its sign, such as "1%"');
+    if (!(typeof deadlineS === "number" && deadlineS > 0)) throw new TypeError("proofDeadline must be a number of seconds above 0");
+    this.#draw = { share };
+    this.#deadlineS = deadlineS;
+    this.#store = store;
+    this.#module = module;
+    this.#prove = prove;
+    this.#graceUntil = Date.now() / 1000 + Math.min(deadlineS, GRACE_S);
+  }
+
+  async report() {
+    const library = await textLibrary(this.#module);
+    const { tally, rejection } = this.#store.totals();
+    const stated = library.invoke("obelysk_sample_statement", jsonBytes({ share: this.#draw.share, tally }));
+    const rejected = Boolean(rejection || this.rejection);
+    const ended = rejected && { statement: "the recorder has rejected a response of the server", detectable: null };
+    return { ...stated, ...ended, demanded: tally.demanded, proved: tally.proved, overdue: this.#overdue().length, rejected };
+  }
+
+  demands() {
+    return this.#store.openDemands().map(({ id }) => this.#store.demand(id)).filter(Boolean);
+  }
+
+  /** Throws unless another request may be sent. A server could otherwise escape by sending no proofs. */
+  async check() {
+    // This checks the share before an answer is paid for.
+    this.#isShareChecked ||= Boolean(await this.report());
+    this.#throwIfEnded();
+    this.#pursue();
+    const [late] = this.#overdue();
+    if (late) {
+      const cause = this.#failures.get(late.id)?.message ?? `it has none after ${this.#deadlineS} s`;
+      throw new RequestFailed(`the server owes the proof of a drawn answer, so no request is sent: ${cause}`);
+    }
+    if (this.#store.openDemands().length >= MAX_OPEN_DEMANDS) throw new RequestFailed("the server is behind with its proofs, so no request is sent");
+  }
+
+  /** Returns the key of the receipts. The first receipt pins it, so that a server cannot disown those that it gave. */
+  async logKey(route) {
+    const listing = { method: "GET", path: "models", max_bytes: MAX_LISTING_BYTES, timeout_s: LISTING_TIMEOUT_S, delay_s: 0 };
+    const key = this.#store.pinKey() ?? readJson(await downloadPatiently(route, listing, new Deadline(MAX_PAUSE_S), true)).fields?.data?.[0]?.obelysk?.log_key;
+    if (typeof key !== "string") throw new RequestFailed("the server names no key for its receipts, which a sample needs: give logKey");
+    return key;
+  }
+
+  requireKey(logKey, { pins }) {
+    const key = String(logKey).trim();
+    if ((this.#store.pinKey(pins ? key : undefined) ?? key) !== key) {
+      throw new Error("the sample has receipts of another logKey: use a recorder and a folder for each server");
+    }
+  }
+
+  /** Checks a turn's receipt, draws and counts it, and returns the verdict that releases it. `run(draw)` calls the verifier. */
+  async add({ exchange, options, logKey }, run) {
+    const { chance, needsProof, isDrawn, receipt, promptTokens } = await run(this.#draw);
+    try {
+      this.requireKey(logKey, { pins: true });
+      if (!needsProof) this.#store.add(chance, { demand: isDrawn ? { drawnAt: Date.now() / 1000, exchange, options } : undefined });
+    } catch (error) {
+      // A full disk would otherwise leave only the drawn turns out of the counts.
+      throw (this.#storeFailure = error);
+    }
+    if (needsProof) {
+      const verdict = await this.#judged(run());
+      this.#store.add(chance, { isProved: true });
+      this.#verdicts.push(verdict);
+      return verdict;
+    }
+    if (isDrawn) {
+      this.#wake?.();
+      this.#pursue();
+    }
+    return { ...receipt, choices: receipt.choices.map((choice, index) => ({ ...choice, promptTokens: promptTokens[index] })) };
+  }
+
+  async verify() {
+    const [failure] = await this.#attemptAll();
+    this.#throwIfEnded();
+    if (failure) throw failure;
+    if ((await this.report()).answers === 0) throw new Error(NOTHING_RECORDED);
+    return [...this.#verdicts];
+  }
+
+  get #hasEnded() {
+    return Boolean(this.rejection || this.#store.totals().rejection);
+  }
+
+  #throwIfEnded() {
+    const { rejection } = this.#store.totals();
+    if (rejection) throw new Rejected(`the sample has ended, because a proof was rejected: ${rejection}`);
+    if (this.rejection ?? this.#storeFailure) throw this.rejection ?? this.#storeFailure;
+  }
+
+  #overdue() {
+    const isLate = (drawnAt) => Date.now() / 1000 > Math.max(drawnAt + this.#deadlineS, this.#graceUntil);
+    return this.#store.openDemands().filter(({ id, drawnAt }) => this.#refused.has(id) || isLate(drawnAt));
+  }
+
+  #judged(verdict) {
+    return verdict.catch((error) => {
+      if (error instanceof Rejected) {
+        this.rejection = error;
+        // An honest server cannot avoid some warnings, and a later recorder may allow them.
+        if (!error.warningCodes?.length) this.#store.reject(error.message);
+      }
+      throw error;
+    });
+  }
+
+  /** Tries each open demand, and returns the failures. A server proves several together only if all are demanded first. */
+  #attemptAll() {
+    const run = async () => {
+      const failures = new Map();
+      const demands = this.#store.openDemands();
+      for (const mayWait of [false, true]) {
+        for (const { id } of demands) {
+          if (this.#hasEnded) return [];
+          failures.delete(id);
+          await this.#attempt(id, mayWait).catch((error) => {
+            failures.set(id, error);
+            this.#failures.set(id, error);
+            if (isRefusal(error)) this.#refused.add(id);
+          });
+        }
+      }
+      return [...failures.values()];
+    };
+    return (this.#round = this.#round.then(run, run));
+  }
+
+  async #attempt(id, mayWait) {
+    const demand = this.#store.demand(id);
+    if (demand) {
+      const verdict = await this.#judged(this.#prove(demand, mayWait));
+      if (!verdict) return;
+      this.#store.settle(id);
+      this.#verdicts.push(verdict);
+    }
+    this.#failures.delete(id);
+    this.#refused.delete(id);
+  }
+
+  /** Asks for proofs in the background, until none is open. */
+  async #pursue() {
+    if (this.#isPursuing) return;
+    this.#isPursuing = true;
+    try {
+      for (let pauseS = RETRY_DELAY_S; !this.#hasEnded && this.#store.openDemands().length > 0; ) {
+        const { promise: pause, resolve } = Promise.withResolvers();
+        this.#wake = resolve;
+        if ((await this.#attemptAll()).length === 0) continue;
+        // A server that refuses for good must not keep the program from ending.
+        setTimeout(resolve, 1000 * pauseS).unref?.();
+        await pause;
+        pauseS = Math.min(2 * pauseS, MAX_PAUSE_S);
+      }
+    } catch (error) {
+      this.#storeFailure = error;
+    } finally {
+      this.#isPursuing = false;
+    }
+  }
+}
+
+/** A server forgets a demand when it restarts, so other states than `failed` are worth a new one. */
+const isRefusal = ({ state, status }) => state === "failed" || (status >= 400 && status < 500 && ![408, 429].includes(status));
+
+/** A sample's counts and open demands, if the recorder has no folder. `node.js` has the same methods for one. */
+class MemorySampleStore {
+  #tally = { chances: {}, demanded: 0, proved: 0 };
+  #demands = new Map();
+  #logKey;
+  #rejection;
+
+  pinKey(logKey) {
+    return (this.#logKey ??= logKey);
+  }
+
+  add(chance, { demand, isProved = false }) {
+    const tally = this.#tally;
+    tally.chances[chance] = (tally.chances[chance] ?? 0) + 1;
+    tally.demanded += Number(Boolean(demand) || isProved);
+    tally.proved += Number(isProved);
+    if (demand) this.#demands.set(tally.demanded, demand);
+  }
+
+  openDemands() {
+    return [...this.#demands].map(([id, { drawnAt }]) => ({ id, drawnAt }));
+  }
+
+  demand(id) {
+    return this.#demands.get(id);
+  }
+
+  settle(id) {
+    this.#tally.proved += Number(this.#demands.delete(id));
+  }
+
+  reject(reason) {
+    this.#rejection ??= reason;
+  }
+
+  totals() {
+    return { tally: this.#tally, rejection: this.#rejection };
   }
 }
 
@@ -394,8 +723,11 @@ const apiKeyOf = (headers) => headers.get("authorization")?.replace(/^\S+ /, "")
 class History {
   #items;
   #calls = new Map();
+  #maxEntries;
 
-  constructor(storedItems) {
+  /** Only the last `maxEntries` of a kind stay. */
+  constructor(storedItems, maxEntries) {
+    this.#maxEntries = maxEntries;
     if (!isPlainObject(storedItems)) throw new TypeError("storedItems must be an object from ids to texts");
     this.#items = new Map(Object.entries(storedItems));
   }
@@ -422,6 +754,9 @@ class History {
     }
     for (const [id, text] of items) this.#items.set(id, text);
     for (const made of calls) if (!this.#calls.has(made.id)) this.#calls.set(made.id, made);
+    for (const entries of [this.#items, this.#calls]) {
+      while (entries.size > this.#maxEntries) entries.delete(entries.keys().next().value);
+    }
   }
 }
 
@@ -429,12 +764,14 @@ class History {
 class Additions {
   #send;
   #salt;
+  #hasSample;
   /** The response to `GET /models`, for each server and API key. */
   #listings = new Map();
   /** The seeds of failed requests, by their URL and body. */
   #unansweredSeeds = new Map();
 
-  constructor(send, salt) {
+  constructor(send, salt, hasSample) {
+    this.#hasSample = hasSample;
     this.#send = send;
     this.#salt = salt;
   }
@@ -449,7 +786,8 @@ class Additions {
     const unanswered = this.#unansweredSeeds;
     // A retry gets the same seed, or a server could fail until it likes its answer.
     const seed = needsSeed({ ...fields, ...level }, offer) ? (unanswered.get(key)?.pop() ?? seedFields(offer)) : undefined;
-    const added = { ...level, ...continuationFields(fields, offer), ...saltFields(fields, offer, this.#salt), ...seed };
+    const proofs = { ...continuationFields(fields, offer), ...(this.#hasSample && sampleFields(fields, offer)) };
+    const added = { ...level, ...proofs, ...saltFields(fields, offer, this.#salt), ...seed };
     if (Object.keys(added).length === 0) return {};
     const onFailure = seed && (() => unanswered.set(key, [...(unanswered.get(key) ?? []), seed]));
     return { body: new TextEncoder().encode(withFields(text, added)), onFailure };
@@ -470,15 +808,20 @@ class Additions {
   }
 }
 
-/** Returns a server's list of models, if it has one. Throws if a later attempt could succeed. */
-async function readListing(send, url, { body, duplex, ...init }) {
+/** Returns a request's options without its body and the headers that describe it. Credentials and a `dispatcher` remain. */
+function withoutBody({ body, duplex, integrity, ...init }) {
   const headers = new Headers(init.headers);
-  for (const name of ["content-length", "transfer-encoding", "content-type", "idempotency-key"]) headers.delete(name);
+  for (const name of BODY_HEADERS) headers.delete(name);
+  return { ...init, headers };
+}
+
+/** Returns a server's list of models, if it has one. Throws if a later attempt could succeed. */
+async function readListing(send, url, init) {
   const controller = new AbortController();
   const timer = setTimeout(() => controller.abort(), LISTING_TIMEOUT_S * 1000);
   try {
     // No redirect may take the credentials elsewhere.
-    const response = await send(url, { ...init, method: "GET", headers, redirect: "manual", signal: controller.signal });
+    const response = await send(url, { ...withoutBody(init), method: "GET", redirect: "manual", signal: controller.signal });
     if (response.status >= 500 || [408, 429].includes(response.status)) throw new RequestFailed(`${url}: ${response.status}`);
     if (response.status !== 200 || OTHER_CHARSET.test(contentTypeOf(response))) return undefined;
     return readJson(await readAtMost(response, MAX_LISTING_BYTES)).fields;
@@ -523,6 +866,11 @@ function levelFields(request, { verifier_levels: offered }) {
 /** Returns the field that announces checkpoints, unless the request has it. Earlier servers would report it as ignored. */
 function continuationFields(request, offer) {
   return (request.continued_proofs ?? null) === null && offer.continued_proofs === true ? { continued_proofs: true } : {};
+}
+
+/** Returns the field without which a server may prove, and bill, every answer of a sample. */
+function sampleFields(request, offer) {
+  return (request.prove ?? null) === null && offer.verifier_levels !== undefined ? { prove: false } : {};
 }
 
 /** Returns the field that makes a recorder's requests one user's. Only servers that mention continued proofs know it. */
@@ -632,11 +980,25 @@ function addressOf(server, apiKey) {
   return { baseUrl: url.replace(/\/+$/, "") + version, key: apiKey ?? client.authToken ?? client.apiKey };
 }
 
+/**
+ * Returns how to download from an address. The origin of a recorded request gets that request's `fetch`, options, headers and query,
+ * which may all have credentials. No other origin gets any of them.
+ */
+function routeTo({ baseUrl, key }, sender) {
+  const authorization = (value) => (value ? { authorization: `Bearer ${value}` } : {});
+  if (!sender || sender.target.origin !== URL.parse(baseUrl)?.origin) return { baseUrl, send: fetch, query: "", init: { headers: authorization(key) } };
+  const { accept, authorization: own, "x-api-key": anthropicKey, ...others } = Object.fromEntries(sender.init.headers);
+  // Servers that know only OpenAI's header get the key of Anthropic's in it.
+  const ownKey = { ...authorization(anthropicKey), ...(own && { authorization: own }), ...(anthropicKey && { "x-api-key": anthropicKey }) };
+  const headers = { ...others, ...(key ? authorization(key) : ownKey) };
+  return { baseUrl, send: sender.send, query: sender.target.search.slice(1), init: { ...sender.init, headers } };
+}
+
 /** Repeats a download while the server restarts, because it proves its logged answers once it is back. */
-async function downloadPatiently(address, file, deadline, mayWait) {
+async function downloadPatiently(route, file, deadline, mayWait) {
   for (let attempt = file; ; attempt = { ...file, delay_s: RETRY_DELAY_S }) {
     try {
-      const body = await download(address, attempt, deadline);
+      const body = await download(route, attempt, deadline);
       deadline.wasReached = true;
       return body;
     } catch (error) {
@@ -651,7 +1013,7 @@ async function downloadPatiently(address, file, deadline, mayWait) {
 }
 
 /** Makes a request that the module asks for, within its limits on size and time. */
-async function download({ baseUrl, key }, file, deadline) {
+async function download({ baseUrl, send, query, init }, file, deadline) {
   await new Promise((resolve) => setTimeout(resolve, file.delay_s * 1000));
   const url = `${baseUrl}/${file.path}`;
   const controller = new AbortController();
@@ -661,10 +1023,12 @@ async function download({ baseUrl, key }, file, deadline) {
   const timer = timeLeft > 0 ? setTimeout(expire, timeLeft) : expire();
   let status;
   try {
-    const headers = key ? { authorization: `Bearer ${key}` } : {};
+    const headers = { ...init.headers };
     if (file.method === "POST") headers["content-type"] = "application/json";
+    // Error messages have the URL without this query.
+    const target = query ? `${url}${url.includes("?") ? "&" : "?"}${query}` : url;
     // A server must not direct its client's requests elsewhere.
-    const response = await fetch(url, { method: file.method, headers, redirect: "manual", signal: controller.signal });
+    const response = await send(target, { ...init, method: file.method, headers, redirect: "manual", signal: controller.signal });
     if (response.status === 200) {
       if (OTHER_CHARSET.test(contentTypeOf(response))) throw new Error("its Content-Type names another charset than UTF-8");
       return await readAtMost(response, file.max_bytes);
@@ -904,8 +1268,9 @@ function loadModule(url) {
 }
 
 async function fetchModule(url) {
-  const response = await fetch(url);
-  if (!response.ok) throw new Error(`${response.url}: ${response.status} ${response.statusText}`);
+  const lost = (cause) => Promise.reject(new RequestFailed(`${url}: ${cause.message}`, { cause }));
+  const response = await fetch(url).catch(lost);
+  if (!response.ok) throw Object.assign(new RequestFailed(`${response.url}: ${response.status} ${response.statusText}`), { status: response.status });
   // Streaming compilation needs the application/wasm content type, which many servers do not send.
-  return WebAssembly.compile(await response.arrayBuffer());
+  return WebAssembly.compile(await response.arrayBuffer().catch(lost));
 }

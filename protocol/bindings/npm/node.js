@@ -1,12 +1,23 @@
 // Entry point for Node, which reads the WebAssembly modules from disk instead of fetching them.
 
 import { randomUUID } from "node:crypto";
-import { existsSync, mkdirSync, readFileSync, renameSync, statSync, writeFileSync } from "node:fs";
+import { appendFileSync, existsSync, mkdirSync, readFileSync, renameSync, statSync, writeFileSync } from "node:fs";
 import { readFile } from "node:fs/promises";
 import { join, resolve } from "node:path";
 import * as portable from "./index.js";
 
 export { MODEL_FILES, NeedsCheckpoint, NotProved, Rejected, RequestFailed } from "./index.js";
+
+const SAMPLE_FORMAT = 1;
+const SAMPLE_SCHEMA = `
+  CREATE TABLE totals (log_key TEXT, demanded INTEGER NOT NULL, proved INTEGER NOT NULL, rejection TEXT);
+  INSERT INTO totals VALUES (NULL, 0, 0, NULL);
+  CREATE TABLE chances (chance INTEGER PRIMARY KEY, answers INTEGER NOT NULL);
+  CREATE TABLE demands (id INTEGER PRIMARY KEY AUTOINCREMENT, drawn_at REAL NOT NULL, url TEXT NOT NULL,
+    sent_at REAL NOT NULL, request BLOB NOT NULL, response BLOB NOT NULL, options TEXT NOT NULL);
+  PRAGMA user_version = ${SAMPLE_FORMAT}`;
+/** Other processes may use a sample's file too, each for one short transaction at a time. */
+const BUSY_TIMEOUT_MS = 30_000;
 
 const modules = new Map();
 
@@ -26,6 +37,63 @@ function readFolder(folder, names = portable.MODEL_FILES) {
     }
   }
   return files;
+}
+
+/** Returns a store that has a sample's counts and open demands in this file. `python/obelysk/_sample_store.py` has the same format. */
+function sampleIn(path) {
+  // Closing a file of a database that is open would release this process's locks on it.
+  if (!existsSync(path)) appendFileSync(path, "", { mode: 0o600 });
+  // Only a program with a sample loads SQLite.
+  const database = new (process.getBuiltinModule("node:sqlite").DatabaseSync)(path, { timeout: BUSY_TIMEOUT_MS });
+  const run = (sql, ...values) => database.prepare(sql).run(...values);
+  const all = (sql, ...values) => database.prepare(sql).all(...values);
+  function transaction(work) {
+    database.exec("BEGIN IMMEDIATE");
+    try {
+      const result = work();
+      database.exec("COMMIT");
+      return result;
+    } finally {
+      if (database.isTransaction) database.exec("ROLLBACK");
+    }
+  }
+  transaction(() => {
+    const [{ user_version: found }] = all("PRAGMA user_version");
+    if (found === 0) database.exec(SAMPLE_SCHEMA);
+    else if (found !== SAMPLE_FORMAT) throw new Error(`${path} has format ${found}, which needs a later release of this package`);
+  });
+  return {
+    pinKey(logKey) {
+      if (logKey) run("UPDATE totals SET log_key = ? WHERE log_key IS NULL", logKey);
+      return all("SELECT log_key FROM totals")[0].log_key ?? undefined;
+    },
+    add: (chance, { demand, isProved = false }) =>
+      transaction(() => {
+        run("INSERT INTO chances VALUES (?, 1) ON CONFLICT (chance) DO UPDATE SET answers = answers + 1", chance);
+        run("UPDATE totals SET demanded = demanded + ?, proved = proved + ?", Number(Boolean(demand) || isProved), Number(isProved));
+        if (!demand) return;
+        const { url, sentAt, request, response } = demand.exchange;
+        const { storedItems, ...others } = demand.options;
+        const options = JSON.stringify({ ...others, stored_items: storedItems });
+        run("INSERT INTO demands VALUES (NULL, ?, ?, ?, ?, ?, ?)", demand.drawnAt, url, sentAt, request, response, options);
+      }),
+    openDemands: () => all("SELECT id, drawn_at AS drawnAt FROM demands ORDER BY id"),
+    demand(id) {
+      const [row] = all("SELECT * FROM demands WHERE id = ?", id);
+      if (!row) return undefined;
+      const { url, sent_at: sentAt, request, response } = row;
+      const { stored_items: storedItems = {}, ...others } = JSON.parse(row.options);
+      return { drawnAt: row.drawn_at, exchange: { url, sentAt, request, response }, options: { tolerance: 0, ...others, storedItems } };
+    },
+    settle: (id) => transaction(() => run("UPDATE totals SET proved = proved + ?", run("DELETE FROM demands WHERE id = ?", id).changes)),
+    reject: (reason) => run("UPDATE totals SET rejection = ? WHERE rejection IS NULL", reason),
+    totals: () =>
+      transaction(() => {
+        const [{ demanded, proved, rejection }] = all("SELECT * FROM totals");
+        const chances = Object.fromEntries(all("SELECT * FROM chances").map(({ chance, answers }) => [chance, answers]));
+        return { tally: { chances, demanded, proved }, rejection };
+      }),
+  };
 }
 
 /** Returns a store that has each checkpoint in a file of this folder. */
@@ -51,6 +119,7 @@ function checkpointsIn(folder) {
       if (!existsSync(join(folder, "salt"))) write("salt", fresh);
       return readFileSync(join(folder, "salt"), "utf8");
     },
+    sample: (modelId) => sampleIn(join(folder, `sample-${encodeURIComponent(modelId.toLowerCase())}.sqlite`)),
   };
 }
 
@@ -79,6 +148,14 @@ export async function verifyResponse(request, response, modelId, options = {}) {
 
 export async function verifyReceipt(request, response, logKey, options = {}) {
   return portable.verifyReceipt(request, response, logKey, fromDisk(options));
+}
+
+export async function verifyRun(file, modelId, options = {}) {
+  return portable.verifyRun(file, modelId, fromDisk(options));
+}
+
+export async function writeRun(run, options = {}) {
+  return portable.writeRun(run, fromDisk(options));
 }
 
 export class Recorder extends portable.Recorder {

@@ -1,6 +1,7 @@
 //! The C functions that verify a whole API response, or only its receipt.
 
 use crate::json::{needs_checkpoint_object, refusal_object};
+use crate::sample::Draw;
 use crate::text::{FileEntry, split_files};
 use crate::{checkpoints, respond, slice_from_raw};
 use obelysk_gates::compressed::KeyList;
@@ -24,6 +25,7 @@ struct Call {
     proofs: Vec<usize>,
     /// Without it, the caller may not know that it has to pass new checkpoints back.
     checkpoints: Option<Vec<CheckpointEntry>>,
+    sample: Option<Draw>,
 }
 
 #[derive(Deserialize)]
@@ -74,6 +76,11 @@ const RECEIPT_OPTIONS: [&str; 8] = [
 /// Only a call with a list of `checkpoints` downloads continued proofs. Each has a trusted `id`, and
 /// its `data` in hexadecimal. The result then lists the new ones, which the next call needs too. An
 /// `unusable` message may come with the id of a missing one, in `needs_checkpoint`.
+///
+/// A call with `sample` checks only the receipt, and draws the turn. That field has the `share`, 32
+/// new secret `random` bits, and the `state` from the last such result, if any. The result's `sampled`
+/// has the turn's `chance`. Unless it `needs_proof` before its release, it also says whether it
+/// `is_drawn`, and has the `receipt`, each choice's `prompt_tokens`, and the next `state`.
 ///
 /// # Safety
 /// Each pointer must be valid for reads of its length, and the bytes must not be modified during
@@ -129,7 +136,7 @@ pub unsafe extern "C" fn obelysk_verify_receipt(
     respond(|| to_json(check_receipt(call, request, response)))
 }
 
-fn to_json(outcome: Result<Value, ResponseError>) -> String {
+pub(crate) fn to_json(outcome: Result<Value, ResponseError>) -> String {
     let result = match outcome {
         Ok(result) => result,
         Err(ResponseError::Rejected(Mismatch::Warnings(refused))) => {
@@ -202,6 +209,10 @@ fn verify(
     let exchange =
         Exchange::read_after(request, response, &model, registered_id, options, &lookup)?;
     let evidence = Evidence { files, proofs };
+    if let Some(draw) = &call.sample {
+        let receipt = verify_receipt_after(request, response, Some(&model), &options, &lookup);
+        return draw.run(&exchange, &evidence, receipt);
+    }
     if call.checkpoints.is_none() && evidence.proofs.is_empty() {
         return Ok(json!(exchange.verify(&evidence)?));
     }
@@ -221,7 +232,7 @@ fn verify(
 }
 
 /// Reads the options. An unknown name, a null or a wrong type is an error, so none skips a check.
-fn read_options(given: &Map<String, Value>) -> Result<ResponseOptions, ResponseError> {
+pub(crate) fn read_options(given: &Map<String, Value>) -> Result<ResponseOptions, ResponseError> {
     let mut options = ResponseOptions::default();
     let mut strict = true;
     let mut allow = Vec::<String>::new();
@@ -284,6 +295,6 @@ fn stored_items(options: &Map<String, Value>, id: &str) -> Option<String> {
     Some(options.get(STORED_ITEMS)?[id].as_str()?.to_owned())
 }
 
-fn unusable(error: impl ToString) -> ResponseError {
+pub(crate) fn unusable(error: impl ToString) -> ResponseError {
     ResponseError::Unusable(error.to_string())
 }

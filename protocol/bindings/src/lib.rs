@@ -23,6 +23,10 @@ mod proofs;
 #[cfg(feature = "proofs")]
 mod response;
 #[cfg(feature = "text")]
+mod run_file;
+#[cfg(feature = "text")]
+mod sample;
+#[cfg(feature = "text")]
 mod text;
 
 // The module for proofs alone compiles these two files itself, because their crate needs a
@@ -47,6 +51,10 @@ pub use proofs::{
 };
 #[cfg(feature = "proofs")]
 pub use response::{inspect, model, verify, verify_hidden, verify_with_draws, verify_with_options};
+#[cfg(feature = "text")]
+pub use run_file::{obelysk_verify_run, obelysk_write_run};
+#[cfg(feature = "text")]
+pub use sample::obelysk_sample_statement;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 #[cfg(feature = "text")]
 pub use text::{obelysk_check_texts, obelysk_check_verdict, obelysk_proof_options};

@@ -16,7 +16,7 @@ TABLE = json.loads(Path(os.environ["OBELYSK_RESPONSES"]).read_text())
 SERVERS = json.loads(os.environ["OBELYSK_SERVERS"])
 UNPROVED = re.compile(
     r"(^|response\.)(id|created|created_at|obelysk\.(receipt|ignored|proofs\[\d+\]\.state)"
-    r"|usage\.(prompt|input)_tokens_details(\.cached_tokens)?|obelysk\.cached_tokens)$"
+    r"|usage\.(prompt|input)_tokens_details(\.cached_tokens)?|usage\.(cache_read_)?input_tokens|obelysk\.cached_tokens)$"
 )
 """The only fields of an honest response that may be left unverified."""
 

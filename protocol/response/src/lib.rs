@@ -12,6 +12,8 @@ mod loaded_tokenizer;
 pub mod receipt;
 pub mod received;
 pub mod reply;
+pub mod run_file;
+pub mod sample;
 pub mod schema;
 pub mod seed;
 pub mod texts;

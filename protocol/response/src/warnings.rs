@@ -94,6 +94,8 @@ codes! {
     SERVER_CALL_ID = "server_call_id";
     /// The operator could have chosen the sample of an audit.
     OPERATOR_SAMPLE = "operator_sample";
+    /// A run file has a step without a proof.
+    UNPROVED_ANSWER = "unproved_answer";
 }
 
 // A policy has one bit for each code.

@@ -10,6 +10,7 @@ mod joining;
 mod log;
 mod model_files;
 mod proofs;
+mod run_file;
 mod wire;
 
 pub use jobs::{ENCODER, GROUPED_DECODER, JobFixture, jobs, results};
@@ -17,13 +18,14 @@ pub use joining::{certificates, state, tokens};
 pub use log::log;
 pub use model_files::model_files;
 pub use proofs::{JOINT_CHOICE, MODES, honest_header, proof, registered};
+pub use run_file::run_file;
 pub use wire::{frames, messages};
 
 /// A target's name and function. The name is also the name of its seed folder.
 pub type Target = (&'static str, fn(&[u8]) -> bool);
 
 /// Every target.
-pub const TARGETS: [Target; 11] = [
+pub const TARGETS: [Target; 12] = [
     ("tokens", tokens),
     ("certificates", certificates),
     ("state", state),
@@ -35,4 +37,5 @@ pub const TARGETS: [Target; 11] = [
     ("registered", registered),
     ("proof", proof),
     ("model_files", model_files),
+    ("run_file", run_file),
 ];

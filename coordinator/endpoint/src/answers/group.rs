@@ -6,7 +6,7 @@ use crate::error::ApiError;
 use crate::id::ProofId;
 use crate::log::{Bill, Record};
 use crate::metrics::AnswerTimer;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use tokio::sync::mpsc::Sender;
 use tokio::task::JoinHandle;
 
@@ -16,6 +16,8 @@ pub(crate) struct EndedAnswer {
     pub record: Record,
     /// Its last chunk: [`Chunk::End`] or [`Chunk::Failed`].
     pub chunk: Chunk,
+    /// Number of the prompt's tokens that came from the prefix cache.
+    pub cached_tokens: usize,
     pub timer: Option<AnswerTimer>,
 }
 
@@ -97,11 +99,18 @@ impl AnswerGroup {
     /// Returns the `usage` of a response with these answers, in which each prompt counts once.
     fn bill(&self, answers: &[EndedAnswer]) -> Bill {
         let mut bill = Bill::default();
-        let mut prompts = BTreeSet::new();
+        // A prompt's tokens are cached only if none of its answers computed them.
+        let mut cached_by_prompt = BTreeMap::new();
         for answer in answers {
-            let is_first = prompts.insert(answer.index / self.choices_per_prompt);
-            bill.add(&answer.record.answer, is_first);
+            let prompt = answer.index / self.choices_per_prompt;
+            bill.add(
+                &answer.record.answer,
+                !cached_by_prompt.contains_key(&prompt),
+            );
+            let cached = cached_by_prompt.entry(prompt).or_insert(usize::MAX);
+            *cached = answer.cached_tokens.min(*cached);
         }
+        bill.cached_tokens = cached_by_prompt.values().sum::<usize>() as u64;
         bill
     }
 }

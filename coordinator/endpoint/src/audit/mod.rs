@@ -8,9 +8,11 @@
 mod assessment;
 pub mod drand;
 mod error;
+mod format;
 mod gaps;
 mod history;
 mod page;
+mod proofs;
 mod receipts;
 mod requests;
 mod sample;
@@ -23,15 +25,18 @@ use crate::receipt::ClientReceipts;
 use crate::tree::{LeafPosition, Tree, root_from_path};
 pub use assessment::{AssessedAnswer, Assessment, Criteria, Decode, Scope};
 pub use error::{AnswerError, InvalidRequest, RequestsError};
+use format::Format;
 pub use gaps::{CheckedReport, GapSummary};
 pub use history::{HistoryError, HistoryProof, KnownHistory};
 use obelysk_net::identity::unix_now;
 use obelysk_protocol::transcript::Digest;
+use obelysk_protocol::verifier::Tolerance;
 use obelysk_protocol::verifier::aggregate::Accepted;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::{Tolerance, Verdict, VerifierCache, VerifyOptions, verify};
 pub use obelysk_response::reply::max_pair_tokens;
 pub use page::{page, render, render_rejection};
+pub(crate) use proofs::MAX_CHAIN_PROOFS;
+pub use proofs::ProofVerifier;
 pub use requests::ClientRequests;
 pub use sample::{detectable_fraction, sample};
 pub use seeds::{AllowSeeds, SeedStatus};
@@ -41,13 +46,6 @@ use std::fmt;
 use std::path::Path;
 pub use texts::{AuditedModel, DecodedText};
 
-/// Format identifier of reports.
-const FORMAT: &str = "obelysk.audit/1";
-/// Format identifier of reports with encrypted texts and proofs.
-const ENCRYPTED_FORMAT: &str = "obelysk.audit/2";
-/// The same two formats, for a sample of the answers that have receipts.
-const RECEIPTS_FORMAT: &str = "obelysk.audit/3";
-const ENCRYPTED_RECEIPTS_FORMAT: &str = "obelysk.audit/4";
 /// Size limit of a proof file, far above any real proof.
 const MAX_PROOF_BYTES: u64 = 1 << 30;
 
@@ -55,7 +53,7 @@ const MAX_PROOF_BYTES: u64 = 1 << 30;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     /// The format identifier: `obelysk.audit/1`, or `obelysk.audit/2` if the report is encrypted.
-    /// With receipts, the numbers are 3 and 4.
+    /// With receipts, the numbers are 3 and 4. With continued proofs, each number is larger by 4.
     pub format: String,
     /// Creation time.
     pub made_unix_s: u64,
@@ -96,6 +94,9 @@ pub struct ReportEntry {
     pub same: Option<bool>,
     /// Name of the proof file, in the report's folder, and the answer's index within that proof.
     pub proof: Option<(String, usize)>,
+    /// The names of the proofs that this one continues, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_proofs: Vec<String>,
     /// Results of the operator's content checks on the text. They are not proved.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub checks: Vec<CheckResult>,
@@ -113,6 +114,12 @@ pub struct CheckResult {
 }
 
 impl ReportEntry {
+    /// Returns the names of all its proof files.
+    pub fn proof_files(&mut self) -> impl Iterator<Item = &mut String> {
+        let own = self.proof.as_mut().map(|(file, _)| file);
+        self.earlier_proofs.iter_mut().chain(own)
+    }
+
     /// Parses the line and the body.
     #[must_use]
     pub fn read(&self) -> Option<(Line, Body)> {
@@ -252,11 +259,16 @@ pub fn sample_log(
             erased,
             same: None,
             proof: None,
+            earlier_proofs: Vec::new(),
             checks: Vec::new(),
         }
     };
+    let format = Format {
+        has_receipts: receipts.is_some(),
+        ..Format::default()
+    };
     Ok(Report {
-        format: receipts.map_or(FORMAT, |_| RECEIPTS_FORMAT).to_owned(),
+        format: format.name(),
         made_unix_s: unix_now(),
         size,
         root: hex::encode(root),
@@ -272,22 +284,25 @@ impl Report {
     /// Whether texts and proofs are encrypted.
     #[must_use]
     pub fn is_sealed(&self) -> bool {
-        self.format == ENCRYPTED_FORMAT || self.format == ENCRYPTED_RECEIPTS_FORMAT
+        Format::parse(&self.format).is_some_and(|format| format.is_sealed)
     }
 
-    fn has_receipts(&self) -> bool {
-        self.format == RECEIPTS_FORMAT || self.format == ENCRYPTED_RECEIPTS_FORMAT
+    fn change_format(&mut self, change: impl FnOnce(&mut Format)) {
+        if let Some(mut format) = Format::parse(&self.format) {
+            change(&mut format);
+            self.format = format.name();
+        }
     }
 
     /// Marks the texts and proofs as encrypted or not.
     pub fn set_sealed(&mut self, sealed: bool) {
-        self.format = match (self.has_receipts(), sealed) {
-            (false, false) => FORMAT,
-            (false, true) => ENCRYPTED_FORMAT,
-            (true, false) => RECEIPTS_FORMAT,
-            (true, true) => ENCRYPTED_RECEIPTS_FORMAT,
-        }
-        .to_owned();
+        self.change_format(|format| format.is_sealed = sealed);
+    }
+
+    /// Gives the report the format that its entries' earlier proofs need.
+    pub fn mark_chains(&mut self) {
+        let has_chains = self.entries.iter().any(|it| !it.earlier_proofs.is_empty());
+        self.change_format(|format| format.has_chains = has_chains);
     }
 
     /// Checks that the report's size, root, randomness and sample size match the auditor's
@@ -416,13 +431,14 @@ fn check_report(
     if report.is_sealed() {
         return Err("its texts are encrypted: decrypt them first".to_owned());
     }
-    if report.format != FORMAT && !report.has_receipts() {
+    let Some(format) = Format::parse(&report.format) else {
         return Err(format!(
-            "the report has the format `{}`, but this release reads `{FORMAT}`",
-            report.format
+            "the report has the format `{}`, but this release reads `{}`",
+            report.format,
+            Format::default().name()
         ));
-    }
-    if report.has_receipts() != receipts.is_some() {
+    };
+    if format.has_receipts != receipts.is_some() {
         return Err("`audit` and `audit check` must be given the same --receipts".to_owned());
     }
     let root: Digest = parse_hex(&report.root).ok_or("its root is not a valid hash")?;
@@ -449,8 +465,7 @@ fn check_report(
         .zip(models)
         .map(|(id, model)| (hex::encode(id), (id, *model)))
         .collect();
-    let cache = VerifierCache::default();
-    let mut verified_proofs = BTreeMap::new();
+    let mut verifier = ProofVerifier::new(files);
     let mut scores = BTreeMap::new();
     let mut check_entry = |number, entry: &ReportEntry| -> Result<Finding, AnswerError> {
         let position = LeafPosition {
@@ -477,11 +492,10 @@ fn check_report(
         else {
             return Ok(Finding::Logged(Gap::Proof));
         };
-        let cache_key = (file.clone(), line.model_id.clone());
-        let verdict = verified_proofs.entry(cache_key).or_insert_with(|| {
-            verify_proof(&files(file).map_err(AnswerError::ProofFile)?, model, &cache)
-        });
-        let verdict = verdict.as_ref().map_err(Clone::clone)?;
+        let chain = entry.earlier_proofs.iter().chain([file]);
+        let chain: Vec<&str> = chain.map(String::as_str).collect();
+        let verdicts = verifier.verify(model, model_id, &chain)?;
+        let verdict = verdicts.last().ok_or(AnswerError::OtherAnswer)?;
         check_proof_matches(verdict.accepted(), *index, &line, &body)?;
         if !is_embedding {
             let score = verdict
@@ -544,19 +558,6 @@ fn verify_inclusion(
     }
     let body = serde_json::from_str(&entry.body).map_err(|_| AnswerError::MalformedBody)?;
     Ok((line, Some(body)))
-}
-
-fn verify_proof(
-    bytes: &[u8],
-    model: &Registered,
-    cache: &VerifierCache,
-) -> Result<Verdict, AnswerError> {
-    // Any decoding, gaps and masks are accepted here, because the caller judges each answer's own.
-    let options = VerifyOptions::any_statement()
-        .any_masks(true)
-        .any_decoding(true);
-    verify(model, bytes, &options.cache(cache))
-        .map_err(|error| AnswerError::InvalidProof(error.to_string()))
 }
 
 /// Checks that the proof's sequence at `index` is the logged answer. Its gaps are not judged.

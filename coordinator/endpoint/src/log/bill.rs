@@ -17,6 +17,8 @@ pub struct Bill {
     pub answers: u64,
     /// Number of prompt tokens.
     pub prompt_tokens: u64,
+    /// Number of those that came from the prefix cache.
+    pub cached_tokens: u64,
     /// Number of completion tokens.
     pub completion_tokens: u64,
 }
@@ -27,6 +29,8 @@ struct StoredBill {
     v: u8,
     answers: u64,
     prompt_tokens: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cached_tokens: Option<u64>,
     completion_tokens: u64,
 }
 
@@ -36,6 +40,7 @@ impl From<Bill> for StoredBill {
             v: FORMAT,
             answers: bill.answers,
             prompt_tokens: bill.prompt_tokens,
+            cached_tokens: Some(bill.cached_tokens).filter(|&tokens| tokens > 0),
             completion_tokens: bill.completion_tokens,
         }
     }
@@ -48,6 +53,7 @@ impl TryFrom<StoredBill> for Bill {
         let bill = Self {
             answers: stored.answers,
             prompt_tokens: stored.prompt_tokens,
+            cached_tokens: stored.cached_tokens.unwrap_or(0),
             completion_tokens: stored.completion_tokens,
         };
         (stored.v == FORMAT)
@@ -57,10 +63,6 @@ impl TryFrom<StoredBill> for Bill {
 }
 
 impl Bill {
-    pub(crate) const fn tokens(self) -> u64 {
-        self.prompt_tokens + self.completion_tokens
-    }
-
     /// Adds an answer. Its prompt counts if it is that prompt's first.
     pub(crate) fn add(&mut self, answer: &Answer, counts_prompt: bool) {
         let sequence = answer.sequence();
@@ -83,12 +85,18 @@ impl Bill {
 }
 
 impl Line {
+    /// Returns the number of its answer's tokens, with the prompt.
+    pub(crate) fn tokens(&self) -> u64 {
+        u64::from(self.prompt_tokens) + u64::from(self.completion_tokens)
+    }
+
     /// Returns what this line charges its API key.
     #[must_use]
     pub fn billed(&self) -> Bill {
         self.bill.unwrap_or(Bill {
             answers: 1,
             prompt_tokens: self.prompt_tokens.into(),
+            cached_tokens: 0,
             completion_tokens: self.completion_tokens.into(),
         })
     }

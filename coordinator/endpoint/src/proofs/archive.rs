@@ -103,6 +103,7 @@ impl Proofs {
         if archive.is_some_and(|archive| archive.numbers.remove(&index_key(id)).is_some()) {
             let mut record = Record::new(inner.intern_key(&line.key), model, State::NotRequested);
             record.entry = Some(entry);
+            record.tokens = line.tokens();
             inner.records.insert(id, record);
             inner.note_recent(id);
         }

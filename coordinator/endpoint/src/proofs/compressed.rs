@@ -4,18 +4,15 @@
 //! answer has none reads the reason, and asks for an ordinary one.
 
 use super::batch::{Batch, QueuedAnswer};
-use super::outcome::{Outcome, OutcomeLog};
 use super::statement::{batch_options, check_verdict, is_generated, measure_batch};
 use super::{Inner, Proofs, ProveError, Prover, State, Variant};
 use crate::id::ProofId;
-use crate::log::LogError;
 use crate::model::Model;
 use obelysk_gates::compressed::{self, KeyList};
 use obelysk_protocol::circuit::padded::Padded;
 use obelysk_protocol::circuit::{PublicInput, lists};
 use obelysk_protocol::transcript::Digest;
 use serde_json::Value;
-use std::path::Path;
 use std::sync::Arc;
 
 /// The reason why a model without a key list has no compressed proofs.
@@ -25,30 +22,6 @@ pub(super) const CANNOT_COMPRESS: &str = "this server makes no compressed proofs
 const MAX_COMPRESSIONS_PER_KEY: usize = 16;
 /// The most that are made at once. Even with a cluster, planning each takes gigabytes of this server's memory.
 const MAX_COMPRESSIONS_AT_ONCE: usize = 2;
-
-/// A compressed proof that a client has demanded and received, for billing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Compression {
-    /// The answer's number in the log.
-    pub entry: u64,
-    /// The time at which its proof was ready.
-    pub unix_s: u64,
-}
-
-/// Lists the compressed proofs of a state folder, also the expired ones. Its server may be running.
-///
-/// # Errors
-/// Their outcomes cannot be read.
-pub fn compressions(folder: &Path) -> Result<Vec<Compression>, LogError> {
-    let (outcomes, _) = OutcomeLog::read(folder, Variant::Compressed)?;
-    let states = outcomes.into_iter().flat_map(Outcome::states);
-    let made = states.filter_map(|(entry, state)| {
-        let unix_s = state.proof()?.unix_s;
-        Some(Compression { entry, unix_s })
-    });
-    Ok(made.collect())
-}
 
 /// Returns the reason why an answer cannot be compressed, as far as it shows without the model.
 fn obstacle(answer: &QueuedAnswer, list: &KeyList) -> Option<String> {

@@ -105,6 +105,18 @@ impl Proofs {
         outcome
     }
 
+    /// Accepts the demands for those of these proofs that are still missing. Each is shown as queued, and
+    /// enters the queue when its client asks about it and there is room.
+    pub(super) fn defer(&self, ids: &[ProofId], wanted: Variant) {
+        let mut inner = self.inner();
+        for id in ids {
+            let record = inner.records.get_mut(id);
+            if let Some(record) = record.filter(|record| record.state(wanted).is_missing()) {
+                record.set(record.resolve(wanted), State::Deferred);
+            }
+        }
+    }
+
     /// Selects the answers whose state can change by reading them, so that a client that polls does
     /// not make the server repeat that work. Fails the deferred proofs that cannot be made.
     fn entries_to_read(

@@ -8,6 +8,8 @@
 mod archive;
 mod backlog;
 mod batch;
+mod chains;
+mod charges;
 mod compressed;
 mod continued;
 mod demand;
@@ -18,6 +20,7 @@ mod outcome;
 mod parents;
 mod queue;
 mod record;
+mod shares;
 mod sharing;
 mod statement;
 mod status;
@@ -29,12 +32,14 @@ mod worker;
 pub(crate) use archive::MAX_LISTED_PROOFS;
 pub use backlog::{Backlog, ProofQueue, ProofShape};
 pub use batch::{Batch, Batching};
-pub use compressed::{Compression, compressions};
+pub use chains::StoredChains;
+pub use charges::MadeProofs;
 pub use continued::{ContinueError, ContinuedProof};
 pub(crate) use forget::forget_texts;
 pub(crate) use forget::{delete_local_files, plan_erasure};
 pub(crate) use outcome::{Outcome, OutcomeLog};
-pub(crate) use record::Variant;
+pub(crate) use record::{ERASED, Variant};
+pub(crate) use shares::QueueShares;
 pub(crate) use sharing::{Generating, ProofRequest, ProverStatus, RecordCopy};
 pub(crate) use storage::URGENT_SWEEP_INTERVAL;
 pub(crate) use worker::work;
@@ -45,6 +50,7 @@ use crate::id::{ProofId, parse_hex};
 use crate::log::{AnswerDecoding, DataKey, Entry, Line, LogError};
 use crate::scope::{PUBLIC_KEY, Requester};
 use crate::shared::Replica;
+use crate::usage::MonthlyUsage;
 use batch::QueuedAnswer;
 use obelysk_gates::compressed::KeyList;
 use obelysk_net::backoff::Backoff;
@@ -148,6 +154,8 @@ pub(crate) struct Proofs {
     data_key: Option<DataKey>,
     /// Set if outcomes and proof files go to a bucket that several servers share.
     shared: OnceLock<Arc<Replica>>,
+    /// The usage of the log's answers and of their proofs.
+    pub(crate) usage: MonthlyUsage,
 }
 
 impl Inner {
@@ -180,10 +188,11 @@ impl Inner {
         }
     }
 
-    /// Notes an answer's place in the log, and lists it under its key.
-    fn set_entry(&mut self, id: ProofId, entry: Entry) -> Option<&mut Record> {
+    /// Notes an answer's place in the log and its length, and lists it under its key.
+    fn set_entry(&mut self, id: ProofId, entry: Entry, tokens: u64) -> Option<&mut Record> {
         let record = self.records.get_mut(&id)?;
         record.entry = Some(entry);
+        record.tokens = tokens;
         self.by_key.get_mut(&record.key)?.push(id);
         Some(record)
     }
@@ -245,7 +254,7 @@ impl Proofs {
                 number: line.n,
                 hash: *hash,
             };
-            inner.set_entry(id, entry);
+            inner.set_entry(id, entry, line.tokens());
         }
         if unserved > 0 {
             tracing::warn!(
@@ -282,6 +291,7 @@ impl Proofs {
             data_key: data_key.cloned(),
             batching: settings.batching,
             shared: OnceLock::new(),
+            usage: MonthlyUsage::read(folder, lines.iter().map(|(line, _)| line))?,
         }))
     }
 
@@ -337,7 +347,7 @@ impl Proofs {
         requester: Requester,
     ) {
         let mut inner = self.inner();
-        if let Some(record) = inner.set_entry(id, entry) {
+        if let Some(record) = inner.set_entry(id, entry, ids.len() as u64) {
             record.own = State::NotRequested;
             if prove {
                 let answer = QueuedAnswer::new(id, requester, record.model, ids, sequence);

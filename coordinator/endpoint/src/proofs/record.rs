@@ -67,7 +67,7 @@ pub enum State {
     Answering,
     /// No proof was requested.
     NotRequested,
-    /// Another variant was requested. This one is queued as soon as a client asks about it.
+    /// Another variant was requested, or the queue had no room. It is queued as soon as a client asks about it.
     Deferred,
     Queued,
     Proving,
@@ -168,6 +168,8 @@ pub struct Record {
     pub model: Digest,
     /// The answer's place in the log; `None` until it is logged.
     pub entry: Option<Entry>,
+    /// The number of its tokens, with the prompt; 0 until it is logged.
+    pub tokens: u64,
     pub own: State,
     /// `None` unless the state folder came with such a proof.
     pub conversation: Option<State>,
@@ -189,6 +191,7 @@ impl Record {
             key,
             model,
             entry: None,
+            tokens: 0,
             own,
             conversation: None,
             continued: None,
@@ -298,6 +301,7 @@ impl Record {
             "file_blake3": proof.and_then(|proof| proof.hash(key)),
             "sequence": proof.map(|proof| proof.sequence),
             "entry": self.entry.map(entry),
+            "usage": self.usage_json(wanted),
         })
     }
 }

@@ -6,11 +6,13 @@
 use super::batch::QueuedAnswer;
 use super::parents::MAX_CANDIDATES;
 use super::record::{Record, State, Variant};
+use super::shares::KeyLoad;
 use super::{Inner, Outcome, Proofs};
 use crate::id::{ProofId, in_hex, parse_hex};
 use crate::log::{self, Entry, Line, LogError, WholeBody};
 use crate::scope::PUBLIC_KEY;
 use crate::shared::{Event, Replica};
+use crate::usage::Charge;
 use obelysk_net::identity::Id;
 use obelysk_protocol::transcript::Digest;
 use serde::{Deserialize, Serialize};
@@ -35,6 +37,9 @@ pub(crate) struct ProverStatus {
     /// The models that it serves. Empty while they are unknown.
     pub(super) models: Vec<Id<32>>,
     pub(super) unproved: usize,
+    /// The unproved answers, by key id.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) keys: BTreeMap<String, KeyLoad>,
     pub(super) steps: u64,
     pub(super) excess_delay: Option<Duration>,
     pub(super) is_storage_full: bool,
@@ -213,6 +218,7 @@ impl Proofs {
 
     /// Adds an answer that any of the servers has logged. `stored` is its body.
     pub(crate) fn on_logged(&self, line: &Line, entry: Entry, stored: &str) {
+        (self.usage).add(&line.key, &line.model_id, Charge::of_answer(line));
         let (Ok(id), Some(model)) = (line.id.parse(), parse_hex(&line.model_id)) else {
             return;
         };
@@ -223,7 +229,7 @@ impl Proofs {
         inner.sharing.announced.remove(&id);
         let new_record = Record::new(inner.intern_key(&line.key), model, State::Answering);
         inner.records.entry(id).or_insert(new_record);
-        if let Some(record) = inner.set_entry(id, entry) {
+        if let Some(record) = inner.set_entry(id, entry, line.tokens()) {
             record.own = match line.prove && body.is_none() {
                 true => State::Queued,
                 false => State::NotRequested,
@@ -238,7 +244,7 @@ impl Proofs {
     }
 
     /// Like [`Self::demand`], but every server knows of the demand when this returns. Its client may ask any of
-    /// them next, and the prover may be lost.
+    /// them next, and the prover may be lost. An ordinary proof that finds no room in the queue is deferred.
     pub(crate) fn demand_everywhere(
         &self,
         ids: &[ProofId],
@@ -248,6 +254,9 @@ impl Proofs {
         let mut missing = ids.to_vec();
         missing.retain(|id| self.can_demand(*id, variant));
         self.demand(ids, variant, max_unproved)?;
+        if variant != Variant::Compressed {
+            self.defer(&missing, variant);
+        }
         missing.retain(|id| !self.can_demand(*id, variant));
         let request = |id| {
             Event::Request(ProofRequest {
@@ -280,6 +289,7 @@ impl Proofs {
     pub(crate) fn on_outcome(&self, variant: Variant, ids: &[ProofId], outcome: Outcome) {
         let mut inner = self.inner();
         for (id, (_, state)) in ids.iter().zip(outcome.states()) {
+            self.charge(&inner, *id, variant, &state);
             inner.set_state(*id, variant, state);
         }
         // The records came with the outcome, so the followers know all that has ended by now.
@@ -451,9 +461,11 @@ impl Proofs {
 impl Proofs {
     pub(crate) fn prover_status(&self) -> ProverStatus {
         let steps = self.inner().steps;
+        let keys = self.inner().key_loads();
         ProverStatus {
             models: self.models.iter().copied().map(Id).collect(),
             unproved: self.unproved(),
+            keys,
             steps,
             excess_delay: self.excess_delay(),
             is_storage_full: self.is_storage_full(),

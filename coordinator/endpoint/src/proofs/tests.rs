@@ -414,3 +414,31 @@ async fn a_state_folder_from_an_earlier_release_opens_intact() {
     log_answer(&log, &proofs, 3, 3, &keys[0].id, false).await;
     assert_eq!(crate::log::check(&log_dir).unwrap().len(), 3);
 }
+
+#[test]
+fn keys_take_turns() {
+    let mut inner = super::Inner::default();
+    for (number, key) in (1..).zip(["a", "a", "a", "b", "b", "c"]) {
+        inner.push(queued(number, key, &[number.into(); 12], 6));
+    }
+    assert_eq!(inner.key_loads()["b"].answers, 2);
+    let batches = std::iter::from_fn(|| inner.next_batch(&NO_WAIT).ok());
+    let order: Vec<u8> = batches.map(|batch| members(&batch)[0].0).collect();
+    assert_eq!(order, [1, 4, 6, 2, 5, 3]);
+}
+
+#[tokio::test]
+async fn a_demand_that_finds_no_room_is_queued_when_its_client_asks_again() {
+    let folder = tempfile::tempdir().unwrap();
+    let (log, _) = Log::open(&folder.path().join("log")).unwrap();
+    let proofs = restore(folder.path(), &[[1; 32]], NO_WAIT);
+    log_answer(&log, &proofs, 1, 1, "a", false).await;
+    proofs.demand_everywhere(&[id(1)], Variant::Own, 0).unwrap();
+    assert_eq!(proofs.state(id(1), "a").unwrap()["state"], "queued");
+    assert_eq!(proofs.unproved(), 0);
+    let deferred = proofs.note_request("a", &[id(1)], Variant::Own);
+    proofs
+        .demand_everywhere(&deferred, Variant::Own, 1)
+        .unwrap();
+    assert_eq!(proofs.unproved(), 1);
+}

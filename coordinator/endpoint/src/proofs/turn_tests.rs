@@ -352,3 +352,38 @@ async fn erasing_deletes_a_file_that_outlived_the_answers_own_proof() {
     // A file that was made anew is from later requests alone.
     assert_eq!(erase(&[batch, expiry, identical]), (0, true));
 }
+
+#[tokio::test]
+async fn a_chain_is_charged_once_and_without_what_it_inherits() {
+    let server = proved_chat().await;
+    let amounts = |proofs: &Proofs| {
+        let usage = proofs.usage.of_key("a");
+        [
+            usage.proved_answers,
+            usage.proved_tokens,
+            usage.inherited_tokens,
+        ]
+    };
+    // The turns have 4, 8 and 12 tokens. Each inherits the turn before, except for its last token.
+    assert_eq!(amounts(&server.proofs), [3, 14, 10]);
+    let state = server.proofs.state_of(id(3), "a", Continued).unwrap();
+    assert_eq!(
+        [
+            &state["usage"]["proved_tokens"],
+            &state["usage"]["inherited_tokens"]
+        ],
+        [5, 7]
+    );
+    let outcomes = server.folder.path().join("proofs-3.jsonl");
+    std::fs::write(&outcomes, std::fs::read(&outcomes).unwrap().repeat(2)).unwrap();
+    assert_eq!(amounts(&server.restart(&[MODEL])), [3, 14, 10]);
+
+    server.ask_for_own(2);
+    assert_eq!(server.proofs.load_of("a").tokens, 8);
+    server.proofs.hurry(id(2), Own);
+    let batch = server.start();
+    assert_eq!(server.proofs.load_of("a").tokens, 8);
+    server.record(&batch);
+    assert_eq!(server.proofs.load_of("a").tokens, 0);
+    assert_eq!(amounts(&server.proofs), [4, 22, 10]);
+}

@@ -213,6 +213,9 @@ impl Inner {
         let held: Vec<QueuedAnswer> = self.waiting.extract_if(.., must_wait).collect();
         let batch = batch::take_batch(&mut self.waiting, batching);
         self.waiting.splice(..0, held);
+        if let Some(first) = batch.as_ref().ok().and_then(|it| it.answers().next()) {
+            self.end_turn_of(first.owner.key());
+        }
         // After each compressed proof, all other answers that wait come first. The sort is stable.
         if matches!(&batch, Ok(batch) if batch.variant == Variant::Compressed) {
             (self.waiting).sort_by_key(|answer| answer.variant == Variant::Compressed);
@@ -440,6 +443,10 @@ impl Proofs {
             inner
                 .proof_cache
                 .extend(cache_key.zip(state.proof().cloned()));
+            // Every server charges a shared outcome when it applies the commit.
+            if is_written && self.shared.get().is_none() {
+                self.charge(&inner, id, variant, &state);
+            }
             inner.set_state(id, variant, state);
         }
         while inner.proof_cache.len() > MAX_CACHED_PROOFS {

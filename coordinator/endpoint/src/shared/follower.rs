@@ -10,7 +10,6 @@ use super::store::{KEYS_OBJECT, Store, from_json, to_json};
 use super::{Responses, SharedError};
 use crate::keys::KeyFile;
 use crate::proofs::{Proofs, ProverStatus};
-use crate::usage::MonthlyUsage;
 use obelysk_net::identity::write_private;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -65,14 +64,12 @@ impl Follower {
     pub(crate) fn start(
         replica: Arc<Replica>,
         proofs: Arc<Proofs>,
-        usage: Arc<MonthlyUsage>,
         responses: &Arc<Responses>,
         max_unproved: usize,
     ) -> Result<Self, SharedError> {
         proofs.share(replica.clone());
         let _ = replica.listener.set(Listener {
             proofs: Arc::downgrade(&proofs),
-            usage,
             responses: Arc::downgrade(responses),
         });
         let mut rounds = Rounds {

@@ -8,7 +8,6 @@ use crate::erase::LOG_FOLDER;
 use crate::id::ProofId;
 use crate::log::{self, Appender, Entry, Line, LogFiles, Record, StoredEntry, leaf};
 use crate::proofs::{OutcomeLog, Proofs, Variant};
-use crate::usage::MonthlyUsage;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -32,7 +31,6 @@ const GAP_ROUND_TRIPS: u32 = 3;
 /// The parts of a running server that follow the journal.
 pub(super) struct Listener {
     pub(super) proofs: Weak<Proofs>,
-    pub(super) usage: Arc<MonthlyUsage>,
     pub(super) responses: Weak<Responses>,
 }
 
@@ -294,7 +292,6 @@ impl Replica {
             match event {
                 Event::Answer(stored) => {
                     let Ok(line) = line_of(&stored) else { continue };
-                    listener.usage.add_line(&line);
                     let (number, hash) = (line.n, leaf(&stored.line));
                     proofs.on_logged(&line, Entry { number, hash }, &stored.body);
                 }

@@ -88,8 +88,50 @@ fn the_files_of_the_model_are_downloaded_again_only_if_they_are_damaged() {
     assert_eq!(downloads(), 2);
 }
 
+#[test]
+fn with_a_client_key_it_listens_anywhere_and_serves_only_those_who_have_the_key() {
+    let server = server::honest();
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("client.key");
+    let options = format!("--listen 0.0.0.0:0 --client-key-file {}", file.display());
+    std::fs::write(&file, "short\n").unwrap();
+    let with_model = format!("--model {MODEL_ID} {options}");
+    assert_refused(&server, folder.path(), &with_model, 2, "at least 16");
+    let key = "0123456789abcdef";
+    std::fs::write(&file, format!("{key}\n")).unwrap();
+    let proxy = Proxy::start(&server, &options);
+    assert!(proxy.log().contains("has no TLS"));
+    let send = |start: &str, extra: &str| {
+        let headers = format!("host: proxy:8100\r\ncontent-type: application/json\r\n{extra}");
+        (proxy.open(start, &headers, &chat(false).to_string())).finish()
+    };
+    let post = format!("POST {CHAT}");
+    for wrong in [
+        String::new(),
+        format!("authorization: Bearer {KEY}\r\n"),
+        format!("authorization: Basic {key}\r\n"),
+        format!("x-api-key: {key}0\r\n"),
+    ] {
+        for start in [&post, "GET /v1/models", "GET /v1/sample"] {
+            send(start, &wrong).assert_error(401, "invalid_api_key", false);
+        }
+    }
+    let from_page = format!("x-api-key: {key}\r\norigin: null\r\n");
+    assert_eq!(send(&post, &from_page).status, 403);
+    assert!(server::chats(&server).is_empty());
+    let health = proxy.open("GET /health", "host: proxy\r\n", "").finish();
+    assert_eq!(
+        (health.status, health.json()),
+        (200, json!({ "status": "ok" }))
+    );
+    for header in ["authorization: bearer", "x-api-key:"] {
+        send(&post, &format!("{header} {key}\r\n")).assert_verified();
+    }
+    assert!(server.requests().iter().all(|it| !it.head.contains(key)));
+}
+
 #[track_caller]
-fn assert_refused(server: &MockServer, state: &Path, options: &str, code: i32, reason: &str) {
+pub fn assert_refused(server: &MockServer, state: &Path, options: &str, code: i32, reason: &str) {
     let output = command(server, state)
         .args(options.split(' '))
         .output()

@@ -70,7 +70,8 @@ impl Proxy {
 
     fn spawn(server: &MockServer, folder: &Path, options: &str) -> (Child, String) {
         let mut process = command(server, &folder.join("state"))
-            .args(["--json", "--listen", "127.0.0.1:0", "--model", MODEL_ID])
+            .args(["--json", "--model", MODEL_ID])
+            .args((!options.contains("--listen")).then_some("--listen=127.0.0.1:0"))
             .args(options.split_whitespace())
             .current_dir(folder)
             .stdout(Stdio::piped())
@@ -84,7 +85,7 @@ impl Proxy {
         let address = address
             .trim_start_matches("http://")
             .trim_end_matches("/v1");
-        (process, address.to_owned())
+        (process, address.replace("0.0.0.0", "127.0.0.1"))
     }
 
     pub fn restart(&mut self, server: &MockServer, options: &str) {
@@ -92,7 +93,7 @@ impl Proxy {
         (self.process, self.address) = Self::spawn(server, self.folder.path(), options);
     }
 
-    fn stop(&mut self) {
+    pub fn stop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -123,6 +124,10 @@ impl Proxy {
 
     pub fn begin(&self, path: &str, body: &impl ToString) -> Connection {
         self.open(&format!("POST {path}"), JSON_HEADERS, &body.to_string())
+    }
+
+    pub fn get(&self, path: &str) -> Reply {
+        self.open(&format!("GET {path}"), JSON_HEADERS, "").finish()
     }
 
     pub fn post(&self, path: &str, body: &impl ToString) -> Reply {

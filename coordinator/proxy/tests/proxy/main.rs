@@ -5,6 +5,7 @@ mod access;
 mod client;
 mod hostile;
 mod requests;
+mod samples;
 mod server;
 mod turns;
 mod unproved;

@@ -135,3 +135,25 @@ fn a_request_that_cannot_be_verified_is_not_sent() {
     assert!(server::chats(&server).is_empty());
     proxy.post(CHAT, &chat(false)).assert_verified();
 }
+
+#[test]
+fn the_log_says_where_a_prompt_stops_matching_an_earlier_one() {
+    let server = server::except(
+        |request| request.target == "/v1/completions",
+        |_, connection| send(connection, &Response::new(503, "")),
+    );
+    let proxy = Proxy::start(&server, "");
+    // The prompt has a token for each digit.
+    let ask = |text: String| {
+        let request = json!({ "model": "any", "prompt": text.bytes().collect::<Vec<u8>>() });
+        proxy.post("/v1/completions", &request);
+    };
+    let rest = "0".repeat(30);
+    ask(format!("1234{rest}"));
+    ask(format!("1234{rest}56"));
+    assert!(!proxy.log().contains("stops matching"), "{}", proxy.log());
+    ask(format!("1239{rest}5678"));
+    let line = "request 3: sending a prompt of 38 tokens, which stops matching that of request 2 \
+                after 3 of its 36 tokens";
+    assert!(proxy.log().contains(line), "{}", proxy.log());
+}

@@ -12,7 +12,7 @@ pub const MODEL_ID: &str = "9a05a4d683ac6a58c46de6babc9db9c2800938c44506e14af46c
 pub const PROOF: &[u8] = include_bytes!("recorded/proof.obk");
 const STREAM: &str = include_str!("recorded/stream.txt");
 const RECORDED_AT: &str = "1799041488";
-const SEED_KEY: &str = "b2418351398deb0068b23c135cc7a44d9126fffc4ac87e8f43352e1f325de536dc65cc941253b05709aeab6a0eae07e2\
+pub const SEED_KEY: &str = "b2418351398deb0068b23c135cc7a44d9126fffc4ac87e8f43352e1f325de536dc65cc941253b05709aeab6a0eae07e2\
                         0a0b3ec9c1827edc86dc8e6cecee07058f2db4c3a019fe3300e73ed02cc6ec02bb1f51fb565334d6ad59ed0106d35825";
 pub const STREAM_HEAD: &str =
     "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-type: text/event-stream\r\n\r\n";
@@ -41,7 +41,7 @@ pub fn send(connection: &mut TcpStream, response: &Response) -> io::Result<()> {
 }
 
 pub fn is_chat(request: &Request) -> bool {
-    request.target == "/v1/chat/completions"
+    request.target.starts_with("/v1/chat/completions")
 }
 
 pub fn is_about_proof(request: &Request) -> bool {

@@ -1,6 +1,7 @@
 //! Reports the cluster's health to administrators and to Prometheus: everything that the messages
 //! of wire version 1 cannot carry.
 
+mod away;
 mod collect;
 pub(crate) mod report;
 pub(crate) mod sampler;
@@ -9,6 +10,6 @@ pub(crate) mod service;
 pub(crate) mod storage;
 
 pub use report::{
-    CoordinatorStatus, CredentialLoad, Disk, GpuNode, JoinTokens, LeaseSpan, ModelSupply, Overview,
-    Request, SERVICE, Storage, UnfitNode,
+    AwayNode, CoordinatorStatus, CredentialLoad, Disk, GpuNode, JoinTokens, LeaseSpan, ModelSupply,
+    Overview, Request, SERVICE, Storage, UnfitNode,
 };

@@ -44,6 +44,8 @@ pub struct Overview {
     pub autoscaler: Option<AutoscalerReport>,
     /// The connected nodes that have GPUs.
     pub gpu_nodes: Vec<GpuNode>,
+    /// The admitted nodes that are not connected, or the latest of them to leave, which come first.
+    pub away_nodes: Vec<AwayNode>,
     /// The published models, and those of the jobs in progress.
     pub models: Vec<ModelSupply>,
     /// The credentials that have jobs in progress, or usage in this month.
@@ -156,6 +158,21 @@ pub struct GpuNode {
     pub node: Option<Id<32>>,
     /// Total memory of its GPUs.
     pub memory_bytes: u64,
+}
+
+/// An admitted node that is not connected.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct AwayNode {
+    /// The node's id.
+    pub node: Option<Id<32>>,
+    /// The node's name.
+    pub name: String,
+    /// The seconds for which it has been away. The leader counts only its own term.
+    pub away_s: u64,
+    /// The cause, as far as the leader knows it.
+    pub reason: String,
 }
 
 /// The demand for a model, and the nodes that can meet it.

@@ -6,8 +6,8 @@ use obelysk_net::identity::{Id, NodeKeyId};
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 
-use super::collect;
 use super::report::{Overview, Request};
+use super::{away, collect};
 use crate::accounts::Owner;
 use crate::admin_queries::scheduler_snapshot;
 use crate::model_format::layer_groups;
@@ -40,6 +40,7 @@ async fn answer(shared: &Shared, request: Request) -> Option<Overview> {
     }
     let snapshot = scheduler_snapshot(shared).await.ok()?;
     let mut overview = collect::overview(shared, &snapshot.view);
+    overview.away_nodes = away::away_nodes(shared, &snapshot);
     for load in &mut overview.credentials {
         if let Some(client) = load.id {
             load.name = shared.accounts.name(Owner::Client(client));

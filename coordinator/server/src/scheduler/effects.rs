@@ -15,7 +15,7 @@ use obelysk_wire::{Cancel, Message, ResultAck, Resume};
 use super::Scheduler;
 use super::checks::{Assignment, CheckRequest};
 use super::membership::display_name;
-use crate::commands::Command;
+use crate::commands::{Command, Departure};
 use crate::progress::{ProvedJob, Watcher};
 use crate::store::BlobUnavailable;
 
@@ -315,6 +315,7 @@ impl Scheduler {
         {
             let session = handle.session;
             record.session = None;
+            record.departure = Some(Departure::now(false));
             tracing::warn!(%node, session, "session does not keep up; dropped");
             let commands = self.commands.clone();
             tokio::spawn(async move { commands.send(Command::SessionDropped { node }).await });

@@ -11,7 +11,7 @@ use obelysk_wire::{Drain, MAX_TEXT_BYTES, Message, NodeState, Refused};
 
 use super::Scheduler;
 use crate::calibration::retests::Retest;
-use crate::commands::{JoinRefusal, JoinRequest, SessionHandle};
+use crate::commands::{Departure, JoinRefusal, JoinRequest, SessionHandle};
 use crate::replies::clip;
 use crate::supply::inventory::Offer;
 
@@ -32,6 +32,7 @@ pub(super) struct NodeRecord {
     /// The models and resources that the node has announced on its latest connection.
     pub(super) offer: Offer,
     pub(super) connected_at: Instant,
+    pub(super) departure: Option<Departure>,
     /// Id of the node's current process.
     pub(super) process_id: [u8; 32],
     /// Ids of the node's earlier processes, which may not join again.
@@ -56,6 +57,7 @@ impl NodeRecord {
             is_draining: false,
             offer: Offer::default(),
             connected_at: Instant::now(),
+            departure: None,
             process_id,
             superseded_processes: superseded,
         }

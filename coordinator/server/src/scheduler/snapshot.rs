@@ -16,18 +16,21 @@ impl Scheduler {
             let state = states
                 .get(&key)
                 .map_or(NodeState::Away, |(state, _)| *state);
+            let record = self.nodes.get(&node)?;
             Some((
                 node,
                 NodeSummary {
                     key,
-                    name: self.nodes.get(&node)?.name.clone(),
+                    name: record.name.clone(),
                     state,
+                    departure: record.departure,
                 },
             ))
         };
         ClusterSnapshot {
             view: self.state.view(),
             machines: self.roster.machines().filter_map(summary).collect(),
+            uptime_s: self.started.elapsed().as_secs(),
         }
     }
 

@@ -3,6 +3,7 @@
 use super::exit::Failure;
 use super::output::Out;
 use obelysk_coordinator::SdkExtension;
+use obelysk_response::known::ExpectedModel;
 use obelysk_runtime::cluster::remote::{self, ClusterClient};
 use obelysk_runtime::host::Host;
 pub(crate) use obelysk_runtime::models::home::name_of;
@@ -11,6 +12,8 @@ use obelysk_runtime::models::known;
 use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_sdk::{Error, Model};
 use std::borrow::Cow;
+use std::fs::File;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -64,6 +67,21 @@ impl Home {
             Some(known) => Ok(known.open(out, self)?),
             None => self.open(model),
         }
+    }
+
+    /// Opens the model that a verifier names, unless that is an id or a known name without a folder
+    /// here. An id comes first, because a prover could give a folder that name.
+    pub(crate) fn local_model(&self, name: &str) -> Result<Option<ModelFolder>, Failure> {
+        let names = self.names();
+        if name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            let mut registered = names.iter().filter_map(|name| self.open(name).ok());
+            return Ok(registered.find(|model| hex::encode(model.id).eq_ignore_ascii_case(name)));
+        }
+        let is_local = names.iter().any(|it| it == name) || Path::new(name).exists();
+        if !is_local && name.parse::<ExpectedModel>().is_ok() {
+            return Ok(None);
+        }
+        self.open(name).map(Some)
     }
 
     /// Like [`Self::open`], but also finds the models that the cluster `remote` publishes.
@@ -142,16 +160,37 @@ pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
 
 /// Reads a file of at most `limit` bytes.
 pub(crate) fn read_bounded(path: &Path, limit: u64) -> Result<Vec<u8>, Failure> {
-    let read_error =
-        |e: std::io::Error| Failure::input(format!("cannot read {}: {e}", path.display()));
-    let file_bytes = std::fs::metadata(path).map_err(read_error)?.len();
+    let file = File::open(path).map_err(unreadable(path))?;
+    read_rest(file, Vec::new(), path, limit)
+}
+
+/// Returns the function that explains why a file cannot be read.
+pub(crate) fn unreadable(path: &Path) -> impl Fn(std::io::Error) -> Failure {
+    move |error| Failure::input(format!("cannot read {}: {error}", path.display()))
+}
+
+/// Like [`read_bounded`], for an open file of which `bytes` have been read.
+pub(crate) fn read_rest(
+    file: File,
+    mut bytes: Vec<u8>,
+    path: &Path,
+    limit: u64,
+) -> Result<Vec<u8>, Failure> {
+    let too_large = |problem| Failure::input(format!("{} has {problem}", path.display()));
+    let file_bytes = file.metadata().map_err(unreadable(path))?.len();
     if file_bytes > limit {
-        return Err(Failure::input(format!(
-            "{} has {file_bytes} bytes, but the limit is {limit}",
-            path.display()
+        return Err(too_large(format!(
+            "{file_bytes} bytes, but the limit is {limit}"
         )));
     }
-    std::fs::read(path).map_err(read_error)
+    bytes.reserve_exact(file_bytes as usize);
+    // A pipe has no size, and may never end.
+    let mut rest = file.take(limit.saturating_add(1));
+    rest.read_to_end(&mut bytes).map_err(unreadable(path))?;
+    if bytes.len() as u64 > limit {
+        return Err(too_large(format!("more than {limit} bytes")));
+    }
+    Ok(bytes)
 }
 
 /// Like [`read_bounded`], for a text file.

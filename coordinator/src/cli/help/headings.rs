@@ -60,6 +60,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "Continued proofs",
                 "checkpoint checkpoint-id save-checkpoint",
             ),
+            ("Run files", "rerun"),
             ("Warnings", "strict allow"),
             (
                 "Expected decoding",
@@ -77,6 +78,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
     (
         &["proxy"],
         &[
+            ("Samples", "proof-deadline max-overdue log-key"),
             ("Requests", "default-sampling max-tokens timeout keep-alive"),
             ("Compressed proofs", "compressed model-key"),
         ],
@@ -113,7 +115,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
         &[
             (
                 "Network",
-                "listen port metrics-listen tls-cert tls-key behind-proxy origin",
+                "listen port metrics-listen tls-cert tls-key behind-proxy origin shutdown-grace",
             ),
             (
                 "Generation",

@@ -9,13 +9,14 @@ mod headings;
 #[cfg(test)]
 mod tests;
 
-use crate::cli::args::Cli;
+use crate::cli::args::{self, Cli};
 use crate::cli::common::exit::EXIT_CODES;
 use crate::cli::output_files::CommandFiles;
 use crate::cli::{features, pipeline_spellings};
 use clap::builder::{StyledStr, Styles};
 use clap::error::ErrorKind;
-use clap::{Command, CommandFactory as _, FromArgMatches as _};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command, CommandFactory as _, FromArgMatches as _};
 pub(crate) use examples::examples;
 use std::fmt::Write as _;
 
@@ -30,7 +31,9 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ),
     (
         "Serve and audit",
-        &["serve", "proxy", "key", "log", "audit", "relay", "run"],
+        &[
+            "serve", "proxy", "export", "key", "log", "audit", "relay", "run",
+        ],
     ),
     ("Run a cluster", &["coordinator", "node", "cluster"]),
     ("Starknet", &["chain", "submit", "pool"]),
@@ -51,9 +54,25 @@ pub(crate) fn parse() -> (Cli, CommandFiles) {
         clap::Error::raw(ErrorKind::InvalidSubcommand, refusal + "\n").exit();
     }
     let files = CommandFiles::new(&command, &matches);
-    let cli = Cli::from_arg_matches_mut(&mut matches)
+    let verify_flags = given_flags(&command, &matches, "verify");
+    let mut cli = Cli::from_arg_matches_mut(&mut matches)
         .unwrap_or_else(|error| error.format(&mut command).exit());
+    if let args::Command::Verify(args) = &mut cli.command {
+        args.given_flags = verify_flags.unwrap_or_default();
+    }
     (cli, files)
+}
+
+/// Returns the long flags on the command line of a subcommand. Only a file can tell which apply to it.
+fn given_flags(root: &Command, matches: &ArgMatches, name: &str) -> Option<Vec<String>> {
+    let matches = matches.subcommand_matches(name)?;
+    let is_given = |arg: &&Arg| {
+        let id = arg.get_id().as_str();
+        matches.try_contains_id(id).unwrap_or(false)
+            && matches.value_source(id) == Some(ValueSource::CommandLine)
+    };
+    let given = root.find_subcommand(name)?.get_arguments().filter(is_given);
+    Some(given.filter_map(Arg::get_long).map(str::to_owned).collect())
 }
 
 /// Returns the command tree with its help layout.

@@ -26,3 +26,4 @@ pub(crate) mod token_ids;
 pub(crate) mod tokenize;
 pub(crate) mod verify;
 pub(crate) mod verify_response;
+pub(crate) mod verify_run;

@@ -2,6 +2,7 @@
 
 use anyhow::anyhow;
 use clap::Args;
+use obelysk_response::warnings::RefusedWarnings;
 use obelysk_sdk::{WarningCode, WarningPolicy, Warnings};
 
 /// Arguments that decide with which warnings a verdict passes.
@@ -25,8 +26,11 @@ impl StrictArgs {
 
 /// Applies a policy. The reason for a rejection names the option that would accept the warnings.
 pub(crate) fn check(policy: WarningPolicy, warnings: &Warnings) -> anyhow::Result<()> {
-    policy.check(warnings).map_err(|refused| {
-        let (reasons, codes) = (refused.reasons(), refused.allowance());
-        anyhow!("{reasons}. To accept that risk, pass --allow {codes}")
-    })
+    policy.check(warnings).map_err(|refused| explain(&refused))
+}
+
+/// Returns the reason for rejecting these warnings, with the option that would accept them.
+pub(crate) fn explain(refused: &RefusedWarnings) -> anyhow::Error {
+    let (reasons, codes) = (refused.reasons(), refused.allowance());
+    anyhow!("{reasons}. To accept that risk, pass --allow {codes}")
 }

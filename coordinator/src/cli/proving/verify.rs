@@ -10,10 +10,10 @@ use super::ranking::{Ranking, check_candidates};
 use super::request_prompt::RequestPrompt;
 use super::score_report::ScoredSequences;
 use super::texts::{TextDecoder, print_classification, sampling_params, sequence_lengths};
-use super::{hidden_text, request_prompt, strict, verify_response};
+use super::{hidden_text, request_prompt, strict, verify_response, verify_run};
 use crate::cli::args::VerifyArgs;
 use crate::cli::common::exit::{Code, Failure};
-use crate::cli::common::home::{Home, read_bounded};
+use crate::cli::common::home::{Home, read_rest, unreadable};
 use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::model::register;
 use obelysk_gates::compressed::{CompressedProof, skip_to_header};
@@ -21,10 +21,13 @@ use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::verdict::{registration_warning, scale_warning};
 use obelysk_protocol::verifier::{Tolerance, Verdict, VerifyOptions, Warning};
+use obelysk_response::run_file::{SIGNATURE_BYTES, is_run_file};
 use obelysk_runtime::models::model_folder::ModelFolder;
 pub(crate) use obelysk_runtime::models::model_folder::model_of_proof;
 pub(crate) use obelysk_runtime::text::encoder_output::embedding;
 use obelysk_sdk::{CompletionEnd, Model, Prompt, Verifier, WarningCode, Warnings};
+use std::fs::File;
+use std::io::{BufReader, Read as _};
 use std::time::Instant;
 
 /// Size limit for a proof file, far above any proof that this version can produce. A larger file is
@@ -39,7 +42,22 @@ pub(crate) fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failu
             args.proof().display()
         )));
     }
-    let proof_bytes = read_bounded(args.proof(), MAX_PROOF_BYTES)?;
+    // The file may be a pipe, so its start is read only once.
+    let unreadable = unreadable(args.proof());
+    let mut file = File::open(args.proof()).map_err(&unreadable)?;
+    let mut start = Vec::new();
+    let mut signature = file.by_ref().take(SIGNATURE_BYTES as u64);
+    signature.read_to_end(&mut start).map_err(&unreadable)?;
+    if is_run_file(&start) {
+        return verify_run::run(
+            out,
+            home,
+            args,
+            start.as_slice().chain(BufReader::new(file)),
+        );
+    }
+    check_proof_flags(args)?;
+    let proof_bytes = read_rest(file, start, args.proof(), MAX_PROOF_BYTES)?;
     let mut ancestors = Ancestors::read(args)?;
     let model = open_model(out, home, args, &proof_bytes)?;
     // Warnings about the model and the prompt that the proof is compared with.
@@ -60,6 +78,21 @@ pub(crate) fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failu
     }
     let verifier = build_verifier(&model, args, &ancestors, &proof_bytes, &mut caveats)?;
     verify_and_print(out, args, &ancestors, &verifier, &proof_bytes, caveats)
+}
+
+/// Refuses the flags that a proof without a response would skip.
+fn check_proof_flags(args: &VerifyArgs) -> Result<(), Failure> {
+    let exchange = &args.exchange;
+    if args.rerun {
+        return Err(Failure::input("--rerun needs a run file, not a proof"));
+    }
+    if exchange.response.is_none()
+        && (exchange.log_key.is_some() || exchange.default_sampling.is_some())
+    {
+        let text = "--log-key and --default-sampling need --response, or a run file";
+        return Err(Failure::input(text));
+    }
+    Ok(())
 }
 
 /// Returns a verifier with the expectations of the arguments, and of the request in

@@ -68,12 +68,12 @@ pub(crate) struct ResponseArgs {
     #[arg(long, requires = "response", conflicts_with_all = REPLACED_OPTIONS)]
     pub unfinished: bool,
     /// Also require the response's receipt, signed with this key: `obelysk.log_key` in the server's
-    /// list of models.
-    #[arg(long, value_name = "KEY", requires = "response", conflicts_with_all = REPLACED_OPTIONS)]
+    /// list of models. For a run file, only this key's signatures count.
+    #[arg(long, value_name = "KEY", conflicts_with_all = REPLACED_OPTIONS)]
     pub log_key: Option<LogKey>,
     /// The sampling that you expect the server to give a request without a temperature, such as
     /// temperature=0.6,top_p=0.95. Any other gives a warning.
-    #[arg(long, value_name = "SAMPLING", requires = "response", conflicts_with_all = REPLACED_OPTIONS)]
+    #[arg(long, value_name = "SAMPLING", conflicts_with_all = REPLACED_OPTIONS)]
     pub default_sampling: Option<DefaultSampling>,
 }
 

@@ -28,6 +28,10 @@ pub(crate) struct EndpointArgs {
     /// settings file].
     #[arg(long)]
     pub model: Vec<String>,
+    /// A further name under which clients find the model, such as `acme/Model-7B`. With several models,
+    /// give MODEL=NAME. Can be repeated.
+    #[arg(long, value_name = "NAME", num_args = 1..)]
+    pub served_model_name: Vec<String>,
     /// Declare that this model's weights are no secret, since proofs slowly reveal them. With API
     /// keys, each model needs this unless it is a published one or has hidden weights. Can be repeated.
     #[arg(long, value_name = "MODEL")]
@@ -129,6 +133,10 @@ pub(crate) struct EndpointArgs {
     /// TCP address for /metrics and the health checks, which need no key there [default: none].
     #[arg(long, value_name = "ADDRESS")]
     pub metrics_listen: Option<std::net::SocketAddr>,
+    /// How long running answers may go on when the server is told to stop. Then they end with an error: a
+    /// number followed by s, m, h or d [default: 30s].
+    #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
+    pub shutdown_grace: Option<u64>,
     /// State folder for the answer log, proofs and API keys [default: `serve` in the home folder].
     #[arg(long, value_name = "DIR")]
     pub state: Option<PathBuf>,
@@ -306,6 +314,13 @@ pub(crate) enum KeyCommand {
         /// Quota of prompt and completion tokens per calendar month in UTC [default: none].
         #[arg(long, value_name = "N", value_parser = parse_quota)]
         monthly_tokens: Option<Quota>,
+        /// Quota of proved and compressed tokens per month. A key that has reached it gets no new answers,
+        /// but still the proofs of its earlier ones [default: none].
+        #[arg(long, value_name = "N", value_parser = parse_quota)]
+        monthly_proved_tokens: Option<Quota>,
+        /// Make an operator's key, which creates keys and reads their usage over HTTP, and gets no answers.
+        #[arg(long, conflicts_with_all = ["model", "monthly_tokens", "monthly_proved_tokens"])]
+        operator: bool,
         /// The server's state folder.
         #[command(flatten)]
         of: StateArgs,
@@ -325,18 +340,22 @@ pub(crate) enum KeyCommand {
         #[command(flatten)]
         of: StateArgs,
     },
-    /// Change a key's quota.
+    /// Change a key's quotas.
+    #[command(group(ArgGroup::new("quotas").required(true).multiple(true)))]
     Update {
         /// Id or name of the key.
         key: String,
         /// Quota of prompt and completion tokens per calendar month in UTC, or `none`.
-        #[arg(long, value_name = "N", value_parser = parse_quota)]
-        monthly_tokens: Quota,
+        #[arg(long, value_name = "N", value_parser = parse_quota, group = "quotas")]
+        monthly_tokens: Option<Quota>,
+        /// Quota of proved and compressed tokens per month, or `none`.
+        #[arg(long, value_name = "N", value_parser = parse_quota, group = "quotas")]
+        monthly_proved_tokens: Option<Quota>,
         /// The server's state folder.
         #[command(flatten)]
         of: StateArgs,
     },
-    /// Show the answers and tokens of each key and model, from the log.
+    /// Show the answers, proofs and tokens of each key and model, from the log.
     Usage {
         /// The days, and the form of the report.
         #[command(flatten)]

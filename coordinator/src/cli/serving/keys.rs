@@ -6,7 +6,7 @@ use crate::cli::cluster::client_args::Quota;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
-use obelysk_endpoint::keys::{KeyEntry, NewKey};
+use obelysk_endpoint::keys::{KeyEntry, NewKey, Quotas};
 
 /// Runs `key …`.
 pub(crate) fn run(out: &Out, home: &Home, command: KeyCommand) -> Result<(), Failure> {
@@ -20,14 +20,21 @@ pub(crate) fn run(out: &Out, home: &Home, command: KeyCommand) -> Result<(), Fai
             model,
             per_minute,
             monthly_tokens,
+            monthly_proved_tokens,
+            operator,
             of: state_args,
         } => {
+            let quotas = Quotas {
+                monthly_tokens: changed(None, monthly_tokens),
+                monthly_proved_tokens: changed(None, monthly_proved_tokens),
+            };
             let new_key = NewKey {
                 name,
                 ttl_s: ttl,
                 models: model,
                 per_minute: per_minute.unwrap_or(0),
-                monthly_tokens: monthly_tokens.and_then(|Quota(quota)| quota),
+                quotas,
+                is_operator: operator,
             };
             let unknown_model = new_key.models.iter().find(|name| home.open(name).is_err());
             if let Some(name) = unknown_model {
@@ -37,26 +44,33 @@ pub(crate) fn run(out: &Out, home: &Home, command: KeyCommand) -> Result<(), Fai
                 ));
             }
             let (secret, entry) = key_file(&state_args)?.create(new_key)?;
-            print_new_key(out, &secret, &entry);
+            print_new_key(out, &secret, &entry, quotas);
         }
         KeyCommand::Renew {
             key,
             of: state_args,
         } => {
-            let (secret, entry) = key_file(&state_args)?.renew(&key)?;
-            print_new_key(out, &secret, &entry);
+            let file = key_file(&state_args)?;
+            // The secret is shown only once, so nothing may fail between its creation and its output.
+            let mut keys = file.read_with_quotas()?.into_iter();
+            let (secret, entry) = file.renew(&key)?;
+            let quotas = keys.find_map(|(other, quotas)| (other.id == entry.id).then_some(quotas));
+            print_new_key(out, &secret, &entry, quotas.unwrap_or_default());
         }
         KeyCommand::Update {
             key,
-            monthly_tokens: Quota(quota),
+            monthly_tokens,
+            monthly_proved_tokens,
             of: state_args,
         } => {
-            let entry = key_file(&state_args)?.set_monthly_tokens(&key, quota)?;
-            let KeyEntry { id, name, .. } = entry;
-            out.json(&serde_json::json!({ "id": id, "name": name, "monthly_tokens": quota }));
-            out.field("key", format_args!("{id} {name}"));
-            let quota = quota.map(|quota| format!("{quota} tokens a month"));
-            out.field("quota", quota.as_deref().unwrap_or("none"));
+            let change = |old: Quotas| Quotas {
+                monthly_tokens: changed(old.monthly_tokens, monthly_tokens),
+                monthly_proved_tokens: changed(old.monthly_proved_tokens, monthly_proved_tokens),
+            };
+            let (entry, quotas) = key_file(&state_args)?.change_quotas(&key, change)?;
+            out.json(&entry.json(quotas));
+            out.field("key", format_args!("{} {}", entry.id, entry.name));
+            out.field("quota", describe(quotas).as_deref().unwrap_or("none"));
         }
         KeyCommand::Usage {
             period,
@@ -66,24 +80,20 @@ pub(crate) fn run(out: &Out, home: &Home, command: KeyCommand) -> Result<(), Fai
             super::key_usage::run(out, &state, &period)?;
         }
         KeyCommand::List { of: state_args } => {
-            let quotas = key_file(&state_args)?.monthly_tokens()?;
-            let keys = key_file(&state_args)?.read()?;
-            let to_json = |key: &KeyEntry| {
-                serde_json::json!({
-                    "id": key.id, "name": key.name, "state": key_status(key), "created_unix_s": key.created_unix_s, "expires_unix_s": expiry_unix_s(key),
-                    "models": key.models, "per_minute": (key.per_minute > 0).then_some(key.per_minute),
-                    "monthly_tokens": quotas.get(&key.id),
-                })
-            };
-            out.json(&keys.iter().map(to_json).collect::<Vec<_>>());
-            keys.iter().for_each(|key| {
+            let keys = key_file(&state_args)?.read_with_quotas()?;
+            let described = keys.iter().map(|(key, quotas)| key.json(*quotas));
+            out.json(&described.collect::<Vec<_>>());
+            for (key, quotas) in keys {
+                let role = key.operator.then(|| "operator".to_owned());
+                let note = role.or_else(|| describe(quotas));
+                let note = note.map(|it| format!(" ({it})")).unwrap_or_default();
                 out.line(format_args!(
-                    "{}  {:8} {}",
+                    "{}  {:8} {}{note}",
                     key.id,
-                    key_status(key),
+                    key.state(),
                     key.name
-                ))
-            });
+                ));
+            }
         }
         KeyCommand::Revoke {
             key,
@@ -97,27 +107,25 @@ pub(crate) fn run(out: &Out, home: &Home, command: KeyCommand) -> Result<(), Fai
     Ok(())
 }
 
-fn print_new_key(out: &Out, key: &str, entry: &KeyEntry) {
-    out.json(&serde_json::json!({
-        "key": key, "id": entry.id, "name": entry.name, "expires_unix_s": expiry_unix_s(entry), "models": entry.models,
-        "per_minute": (entry.per_minute > 0).then_some(entry.per_minute),
-    }));
+fn print_new_key(out: &Out, key: &str, entry: &KeyEntry, quotas: Quotas) {
+    let mut json = entry.json(quotas);
+    json["key"] = key.into();
+    out.json(&json);
     out.line(key);
     out.note("this is the only time that the key is shown; the server keeps its hash");
 }
 
-const fn expiry_unix_s(key: &KeyEntry) -> Option<u64> {
-    if key.expires_unix_s == 0 {
-        None
-    } else {
-        Some(key.expires_unix_s)
-    }
+/// Returns the quota that a flag gives, or without the flag the `old` one.
+fn changed(old: Option<u64>, flag: Option<Quota>) -> Option<u64> {
+    flag.map_or(old, |Quota(quota)| quota)
 }
 
-fn key_status(key: &KeyEntry) -> &'static str {
-    match key {
-        key if key.revoked => "revoked",
-        key if !key.is_active() => "expired",
-        _ => "open",
-    }
+/// Describes a key's quotas, if it has any.
+fn describe(quotas: Quotas) -> Option<String> {
+    let parts = [
+        (quotas.monthly_tokens).map(|quota| format!("{quota} tokens")),
+        (quotas.monthly_proved_tokens).map(|quota| format!("{quota} proved tokens")),
+    ];
+    let parts: Vec<String> = parts.into_iter().flatten().collect();
+    (!parts.is_empty()).then(|| format!("{} a month", parts.join(" and ")))
 }

@@ -1,4 +1,4 @@
-//! Implements the commands that serve and audit answers: `serve`, `proxy`, `key`, `log`, `audit`
+//! Implements the commands that serve and audit answers: `serve`, `proxy`, `export`, `key`, `log`, `audit`
 //! and `relay`.
 
 pub(crate) mod args;
@@ -7,6 +7,7 @@ pub(crate) mod audit_check;
 mod backlog;
 pub(crate) mod calibrate;
 mod compressing;
+pub(crate) mod export;
 mod gpus;
 pub(crate) mod home_key;
 mod key_usage;

@@ -4,8 +4,6 @@ use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, heartbeat, hex};
 use obelysk_proxy::{ProxyArgs, Severity, StartError, TrustedModel};
-use obelysk_runtime::models::model_folder::ModelFolder;
-use std::path::Path;
 
 /// Runs the proxy until it is stopped.
 pub(crate) fn run(out: &Out, home: &Home, args: ProxyArgs) -> Result<(), Failure> {
@@ -19,30 +17,20 @@ pub(crate) fn run(out: &Out, home: &Home, args: ProxyArgs) -> Result<(), Failure
     out.json(&listening.summary());
     out.field("API base URL", listening.address());
     out.field("model id", hex(&listening.model_id()));
+    if let Some(path) = listening.receipts() {
+        out.field("receipts", path.display());
+    }
     listening.serve();
     Ok(())
 }
 
-/// Finds the model as `verify` does. An id comes first, because a prover could give a folder that name.
 fn trusted_model(home: &Home, name: &str) -> Result<TrustedModel, Failure> {
-    let with_checks = |model: ModelFolder| -> Result<TrustedModel, Failure> {
-        let (weights, source) = (
-            home.are_weights_checked(&model),
-            home.is_source_checked(&model),
-        );
-        Ok(TrustedModel::named(&hex(&model.id))?.checked(weights, source))
+    let Some(model) = home.local_model(name)? else {
+        return Ok(TrustedModel::named(name)?);
     };
-    let names = home.names();
-    if name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        let mut registered = names.iter().filter_map(|name| home.open(name).ok());
-        let found = registered.find(|model| hex(&model.id).eq_ignore_ascii_case(name));
-        return found.map_or_else(|| Ok(TrustedModel::named(name)?), with_checks);
-    }
-    let is_local = names.iter().any(|it| it == name) || Path::new(name).exists();
-    match TrustedModel::named(name) {
-        Ok(known) if !is_local => Ok(known),
-        _ => with_checks(home.open(name)?),
-    }
+    let weights = home.are_weights_checked(&model);
+    let source = home.is_source_checked(&model);
+    Ok(TrustedModel::named(&hex(&model.id))?.checked(weights, source))
 }
 
 fn log(severity: Severity, text: &str) {

@@ -444,6 +444,8 @@ fn apply_flags(mut config: EndpointConfig, args: &EndpointArgs) -> EndpointConfi
     config.batch_wait_s = args.batch_wait.unwrap_or(config.batch_wait_s);
     config.tls_cert = args.tls_cert.clone().unwrap_or(config.tls_cert);
     config.tls_key = args.tls_key.clone().unwrap_or(config.tls_key);
+    config.shutdown_grace_s = args.shutdown_grace.unwrap_or(config.shutdown_grace_s);
+    (config.served_model_names).extend(args.served_model_name.iter().cloned());
     config.behind_proxy |= args.behind_proxy;
     config.origins.extend(args.origin.iter().cloned());
     config

@@ -269,6 +269,19 @@ async fn contracts_are_published_once_at_the_estimated_cost() {
     assert!(plan().await.estimates().is_empty());
 }
 
+/// Checks that a class, as the node returns it, gets the same hash on another node.
+async fn check_fetched_class(cli: &CliFixture, class: &str) {
+    let request = serde_json::json!({ "block_id": "latest", "class_hash": class });
+    let fetched = cli.node.request("starknet_getClass", request).await;
+    let file = cli.folder.path().join("fetched.json");
+    std::fs::write(&file, fetched.expect("a class").to_string()).expect("writes");
+    let other = CliFixture::new("fetched_class").await.expect("a node");
+    let declare = format!("declare {} STEPS.casm.json", file.display());
+    let declared = other.run(&declare, true).await.expect("declares");
+    assert_eq!(declared.json["class"], class);
+    assert_eq!(declared.json["sent"], true);
+}
+
 #[tokio::test]
 async fn a_contract_is_declared_deployed_and_inspected() {
     let Some(cli) = CliFixture::new("a_contract_is_declared_deployed_and_inspected").await else {
@@ -304,6 +317,7 @@ async fn a_contract_is_declared_deployed_and_inspected() {
     let declared = cli.run(declare, true).await.expect("declares");
     assert_eq!(declared.json["class"], class);
     assert_eq!(declared.json["sent"], true);
+    check_fetched_class(&cli, &class).await;
     let second_report = cli.run(declare, true).await.expect("is declared");
     assert!(
         second_report

@@ -137,6 +137,11 @@ fn endpoint_routes_are_backward_compatible() {
     session.record("key list", "");
     let key = session.record("key create", "own");
     let key = expect_str(&key["key"]);
+    session.record(
+        "key update",
+        "spare --monthly-tokens 9 --monthly-proved-tokens 9",
+    );
+    let operator = session.record("key create", "shop --operator");
     let serve = "serve --model tiny --model words --model tools --public-model tiny \
                  --public-model words --public-model tools --listen 127.0.0.1:0 --prove requested \
                  --config serve.toml";
@@ -260,6 +265,31 @@ fn endpoint_routes_are_backward_compatible() {
         );
     }
     record_cached_tokens(&mut session, post);
+    let as_operator = |request: Request| Request {
+        key: expect_str(&operator["key"]).to_owned(),
+        ..request
+    };
+    for (subject, request) in [
+        (
+            "POST /tokenize",
+            post("/tokenize", json!({ "model": "tiny", "prompt": "Hi" })),
+        ),
+        (
+            "POST /detokenize",
+            post("/detokenize", json!({ "model": "tiny", "tokens": [10] })),
+        ),
+        ("GET /v1/usage", get("/v1/usage")),
+        (
+            "POST /v1/operator/keys",
+            as_operator(post("/v1/operator/keys", json!({ "name": "new" }))),
+        ),
+        (
+            "GET /v1/operator/usage",
+            as_operator(get("/v1/operator/usage")),
+        ),
+    ] {
+        session.request(subject, &request);
+    }
 
     // A log entry is served only once a checkpoint covers it. Restarting signs a checkpoint
     // immediately, instead of after a minute.

@@ -284,7 +284,10 @@ impl Session {
         for value in values {
             let value: Value = serde_json::from_str(value).expect("JSON");
             // Each type of event in a stream of the Responses API has its own keys.
-            let path = match value["type"].as_str() {
+            let event = value["type"]
+                .as_str()
+                .filter(|_| media_type == "text/event-stream");
+            let path = match event {
                 Some(event) => format!("{route} {event}: $"),
                 None => format!("{route}: $"),
             };

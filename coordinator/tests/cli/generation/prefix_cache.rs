@@ -112,13 +112,14 @@ fn only_the_same_key_and_user_reuse_a_prompt_and_both_apis_verify() {
     server.post(CHAT, &[], &chat_request(question));
     for (path, request, count) in [
         (CHAT, &chat, "/usage/prompt_tokens_details/cached_tokens"),
-        (RESPONSES, &responses, "/obelysk/cached_tokens"),
+        (
+            RESPONSES,
+            &responses,
+            "/usage/input_tokens_details/cached_tokens",
+        ),
     ] {
         let response = server.post(path, &[], request).json();
         assert!(response.pointer(count).unwrap().as_u64() > Some(PROMPT_TOKENS));
-        // The verifiers of release c9cbc35e reject any other number in this place.
-        let released = &response["usage"]["input_tokens_details"]["cached_tokens"];
-        assert!(released.is_null() || released == 0);
         fetch_proof(
             &home,
             server,

@@ -7,7 +7,7 @@
 from ._checkpoints import Checkpoint
 from ._client import Client, NotProved, RequestFailed
 from ._library import NeedsCheckpoint, Rejected
-from ._recorder import RecordedExchange, Recorder
+from ._recorder import Recorder
 from ._response import (
     Message,
     SignedChoice,
@@ -18,6 +18,8 @@ from ._response import (
     verify_receipt,
     verify_response,
 )
+from ._sample import SampleReport
+from ._sample_store import RecordedExchange
 from ._verifier import (
     MODEL_FILES,
     Accepted,
@@ -49,6 +51,7 @@ __all__ = [
     "Recorder",
     "Rejected",
     "RequestFailed",
+    "SampleReport",
     "Sampling",
     "Score",
     "Sequence",

@@ -50,6 +50,11 @@ def continuation_fields(request: Fields, offer: Fields) -> Fields:
     return {"continued_proofs": True} if is_open and offer.get("continued_proofs") is True else {}
 
 
+def sample_fields(request: Fields, offer: Fields) -> Fields:
+    """Return the field without which a server may prove, and bill, every answer of a sample."""
+    return {"prove": False} if request.get("prove") is None and "verifier_levels" in offer else {}
+
+
 def salt_fields(request: Fields, offer: Fields, salt: str) -> Fields:
     """Return the field that makes a recorder's requests one user's. Only servers that mention continued proofs know it."""
     return {"cache_salt": salt} if request.get("cache_salt") is None and "continued_proofs" in offer else {}

@@ -67,6 +67,10 @@ class CheckpointStore:
             return
         _write(self._folder / f"{checkpoint.id}.obc", checkpoint.data)
 
+    def path_of(self, name: str) -> Path | None:
+        """Return the path of another file in the folder, if there is one."""
+        return self._folder / name if self._folder else None
+
     def salt(self) -> str:
         """Return a random `cache_salt`. A folder keeps it, because a server continues only the proofs that have the same one."""
         salt = secrets.token_hex(_SALT_BYTES)

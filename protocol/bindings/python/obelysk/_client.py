@@ -109,7 +109,7 @@ class Client:
             request.add_unredirected_header("Authorization", f"Bearer {self._key}")
         try:
             with urllib.request.urlopen(request, timeout=_SOCKET_TIMEOUT_S) as response:
-                check_charset(path, response)
+                _check_charset(path, response)
                 body: bytes = response.read(_MAX_BYTES + 1)
         except urllib.error.HTTPError as error:
             with error:
@@ -121,7 +121,7 @@ class Client:
         return body
 
 
-def check_charset(url: str, response: http.client.HTTPResponse) -> None:
+def _check_charset(url: str, response: http.client.HTTPResponse) -> None:
     """Raise RequestFailed if a download names another charset than UTF-8."""
     if names_other_charset(response.headers.get_all("content-type", [])):
         raise RequestFailed(f"{url}: its Content-Type names another charset than UTF-8", response.status)

@@ -1,21 +1,23 @@
 """Downloads from an untrusted server, within limits on each request's size and total time."""
 
+import copy
 import http.client
 import io
-import json
 import os
 import socket
+import threading
 import time
 import urllib.parse
 import urllib.request
-import zlib
 from typing import Any
 
-from ._client import RequestFailed, check_charset
+from ._attached import AttachedClient
+from ._client import RequestFailed
+from ._content_type import names_other_charset
+from ._reply import Reply
 
 _BLOCK_BYTES = 64 << 10
 _MAX_MESSAGE_CHARACTERS = 200
-_GZIP_OVERHEAD_BYTES = 256
 _RETRY_DELAY_S = 1
 _AWAY_STATUSES = (502, 503, 504)
 """A server, or the gateway in front of it, responds with one of these while it restarts."""
@@ -104,18 +106,26 @@ class Downloader:
         self._server = server
         self._api_key = api_key
         self._files: dict[str, bytearray] = {}
-        self._was_reached = False
-        self.may_wait = True
+        self._was_reached = threading.Event()
+        self._may_wait = True
+        self._attached: AttachedClient | None = None
+
+    def through(self, attached: AttachedClient | None, may_wait: bool) -> "Downloader":
+        """Return a downloader with the same files, which uses a recorder's client for the origin of that client's request."""
+        other = copy.copy(self)
+        other._attached, other._may_wait = attached, may_wait
+        return other
 
     def get(self, file: dict[str, Any], deadline: float) -> bytearray:
         """Return the body for one of the verifier's `downloads`. `deadline` is a value of `time.monotonic`."""
         name = file["name"]
-        if name in self._files:
-            return self._files[name]
+        if (retained := self._files.get(name)) is not None:
+            return retained
         body = self._download_patiently(file, deadline)
         # A proof is named by its digest, whereas its state changes.
         if name.endswith(".obk"):
-            self._files = {other: content for other, content in self._files.items() if not other.endswith(".obk")}
+            for other in [other for other in self._files.copy() if other.endswith(".obk")]:
+                self._files.pop(other, None)
         if name.endswith(".obk") or file["path"].startswith("models/"):
             self._files[name] = body
         return body
@@ -124,26 +134,47 @@ class Downloader:
         """Repeat a download while the server restarts, because it proves its logged answers once it is back."""
         delay_s = file["delay_s"]
         while True:
-            if delay_s and not self.may_wait:
+            if delay_s and not self._may_wait:
                 raise ProofPending
             base_url, key = self._address()
             time.sleep(delay_s)
             until = min(deadline, time.monotonic() + file["timeout_s"])
             try:
-                body = _download(file["method"], f"{base_url}/{file['path']}", key, file["max_bytes"], until)
+                body = self._download(file["method"], f"{base_url}/{file['path']}", key, file["max_bytes"], until)
             except RequestFailed as error:
                 if not self._is_server_away(error) or time.monotonic() + _RETRY_DELAY_S >= deadline:
                     raise
-                self._was_reached, delay_s = True, _RETRY_DELAY_S
+                self._was_reached.set()
+                delay_s = _RETRY_DELAY_S
             else:
-                self._was_reached = True
+                self._was_reached.set()
                 return body
+
+    def _download(self, method: str, url: str, key: str | None, max_bytes: int, deadline: float) -> bytearray:
+        """Return the body of a response, or raise RequestFailed."""
+        # The server refuses a POST without a content type.
+        headers = {"content-type": "application/json", "accept-encoding": "gzip"}
+        headers |= {"authorization": f"Bearer {key}"} if key else {}
+        try:
+            target, reply = url, None
+            if (attached := self._attached) and attached.has_origin_of(url):
+                headers = attached.headers(with_key=not key) | headers
+                target = attached.with_query(url)
+                reply = attached.fetch(method, target, headers, max_bytes, _time_left(deadline))
+            reply = reply or _fetch(method, target, headers, max_bytes, deadline)
+            if reply.status != 200:
+                raise RequestFailed(f"{url}: {reply.status} {_printable(reply.explanation())}", reply.status)
+            if names_other_charset(reply.content_types):
+                raise RequestFailed(f"{url}: its Content-Type names another charset than UTF-8", reply.status)
+            return reply.body()
+        except (OSError, ValueError, http.client.HTTPException) as error:
+            raise RequestFailed(f"{url}: {_printable(str(error))}") from error
 
     def _is_server_away(self, error: RequestFailed) -> bool:
         cause = getattr(error.__cause__, "reason", error.__cause__)
         # Until a connection has been made, a refused one more likely means a wrong address than a restart.
         if isinstance(cause, ConnectionRefusedError):
-            return self._was_reached
+            return self._was_reached.is_set()
         return error.status in _AWAY_STATUSES or isinstance(cause, ConnectionError | http.client.IncompleteRead)
 
     def _address(self) -> tuple[str, str | None]:
@@ -160,63 +191,21 @@ class Downloader:
         return url.rstrip("/"), self._api_key or key
 
 
-def _download(method: str, url: str, key: str | None, max_bytes: int, deadline: float) -> bytearray:
-    """Return the body of a response, or raise RequestFailed."""
+def _fetch(method: str, url: str, headers: dict[str, str], max_bytes: int, deadline: float) -> Reply:
+    """Make a request with the standard library."""
     # This opener follows no redirect: a server must not direct its client's requests elsewhere.
     opener = urllib.request.OpenerDirector()
     opener.add_handler(urllib.request.ProxyHandler())
     opener.add_handler(_DeadlineHandler(deadline))
-    # The server refuses a POST without a content type.
-    headers = {"Content-Type": "application/json", "Accept-Encoding": "gzip"}
-    headers |= {"Authorization": f"Bearer {key}"} if key else {}
-    request = urllib.request.Request(url, method=method, headers=headers)
-    try:
-        with opener.open(request, timeout=_time_left(deadline)) as response:
-            if response.status != 200:
-                raise RequestFailed(f"{url}: {response.status} {_printable(_explanation(response))}", response.status)
-            check_charset(url, response)
-            return _read_body(response, max_bytes)
-    except (OSError, ValueError, http.client.HTTPException) as error:
-        raise RequestFailed(f"{url}: {_printable(str(error))}") from error
-
-
-def _read_body(response: http.client.HTTPResponse, max_bytes: int) -> bytearray:
-    """Return a body without its encoding. The limit also bounds what a few bytes of gzip can expand to."""
-    if response.headers.get("Content-Encoding", "").lower() != "gzip":
-        return _read_at_most(response, max_bytes)
-    # A gateway may also encode a file that this makes slightly longer.
-    encoded = _read_at_most(response, max_bytes + max_bytes // 1000 + _GZIP_OVERHEAD_BYTES)
-    decoder = zlib.decompressobj(wbits=16 + zlib.MAX_WBITS)
-    try:
-        body = decoder.decompress(encoded, max_bytes + 1)
-    except zlib.error as error:
-        raise ValueError("its gzip encoding is damaged") from error
-    if len(body) > max_bytes:
-        raise ValueError(f"larger than the limit of {max_bytes} bytes")
-    if not decoder.eof:
-        raise ValueError("its gzip encoding is cut off")
-    return bytearray(body)
-
-
-def _read_at_most(response: http.client.HTTPResponse, max_bytes: int) -> bytearray:
-    body = bytearray()
-    # Unlike `read`, `readinto` stays within its buffer even if a chunk announces a negative size.
-    block = memoryview(bytearray(_BLOCK_BYTES))
-    while len(body) + (response.length or 0) <= max_bytes:
-        count = response.readinto(block)
-        if not count and response.length:
+    with opener.open(urllib.request.Request(url, method=method, headers=headers), timeout=_time_left(deadline)) as response:
+        reply = Reply(response.status, response.reason, lambda name: response.headers.get_all(name, []), max_bytes)
+        # Unlike `read`, `readinto` stays within its buffer even if a chunk announces a negative size.
+        block = memoryview(bytearray(_BLOCK_BYTES))
+        while not reply.is_too_large and (count := response.readinto(block)):
+            reply.add(block[:count])
+        if response.length and not reply.is_too_large:
             raise http.client.IncompleteRead(b"", response.length)
-        if not count:
-            return body
-        body += block[:count]
-    raise ValueError(f"larger than the limit of {max_bytes} bytes")
-
-
-def _explanation(response: http.client.HTTPResponse) -> str:
-    try:
-        return str(json.loads(_read_body(response, _BLOCK_BYTES))["error"]["message"])
-    except (ValueError, KeyError, TypeError, RecursionError):
-        return response.reason
+        return reply
 
 
 def _printable(text: str) -> str:

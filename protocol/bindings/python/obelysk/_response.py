@@ -205,55 +205,83 @@ def verify_response(
         "options": _given(options) | strictness(strict, allow),
         "proofs": [len(proof) for proof in given_proofs],
     }
-    bodies = _bodies(request, response)
-    names = ("registered.obr", "sentence.json", "classifier.json", *MODEL_FILES)
-    contents: dict[str, Bytes] = {**read_files({} if files is None else files, names)}
     downloader = server if isinstance(server, Downloader) else Downloader(server, api_key)
     store = checkpoints if isinstance(checkpoints, CheckpointStore) else CheckpointStore(checkpoints)
-    # The verifier gets only the checkpoints that it has asked for or returned.
-    held: dict[str, Checkpoint] = {}
+    evidence = _Evidence(files, given_proofs, store, downloader, timeout)
+    verified = evidence.supply(arguments, _bodies(request, response))["verified"]
+    for choice in verified["choices"]:
+        choice["checkpoint"] = evidence.held.get(choice["checkpoint"])
+    return VerifiedResponse(**verified | {"choices": [VerifiedChoice(**_with_message(choice)) for choice in verified["choices"]]})
 
-    def look_up(checkpoint_id: str | None) -> bool:
-        if checkpoint_id and checkpoint_id not in held and (checkpoint := store.get(checkpoint_id)):
-            held[checkpoint_id] = checkpoint
+
+def draw_response(
+    request: bytes, response: bytes, model_id: str, draw: dict[str, Any], options: dict[str, Any]
+) -> dict[str, Any]:
+    """Check a response's receipt with the options of `verify_response`, draw it, and return the verifier's `sampled`."""
+    names = ("sent_at", "raw", "api", "stored_items", "log_key", "default_sampling", "compressed", "unfinished", "max_bytes")
+    checks = _given({name: options.get(name, ...) for name in names}) | strictness(options["strict"], options.get("allow", ()))
+    evidence = _Evidence(
+        options.get("files"), [], CheckpointStore(()), options["server"], options.get("timeout", _DEFAULT_TIMEOUT)
+    )
+    arguments = {"model_id": model_id, "options": checks, "proofs": [], "sample": draw}
+    sampled: dict[str, Any] = evidence.supply(arguments, [request, response])["sampled"]
+    return sampled | ({"receipt": _read_receipt(sampled["receipt"])} if "receipt" in sampled else {})
+
+
+@dataclass
+class _Evidence:
+    """The sources of the files and checkpoints that the verifier asks for."""
+
+    files: Files | None
+    proofs: list[bytes]
+    store: CheckpointStore
+    downloader: Downloader
+    timeout: float
+    held: dict[str, Checkpoint] = field(default_factory=dict)
+    """The verifier gets only the checkpoints that it has asked for or returned."""
+
+    def supply(self, arguments: dict[str, Any], bodies: list[bytes]) -> dict[str, Any]:
+        """Call the verifier until it needs nothing more, and return its result."""
+        names = ("registered.obr", "sentence.json", "classifier.json", *MODEL_FILES)
+        contents: dict[str, Bytes] = {**read_files({} if self.files is None else self.files, names)}
+        deadline = None
+        while True:
+            arguments["files"] = [{"name": name, "bytes": len(content)} for name, content in contents.items()]
+            arguments["checkpoints"] = [{"id": each.id, "data": each.data.hex()} for each in self.held.values()]
+            joined = b"".join([*contents.values(), *self.proofs])
+            try:
+                result = call(TEXT_MODULE, "obelysk_verify_response", to_json(arguments), *bodies, joined)
+            except NeedsCheckpoint as needs:
+                if self._look_up(needs.id):
+                    continue
+                raise
+            for checkpoint in map(read_checkpoint, result.get("checkpoints", [])):
+                self.held[checkpoint.id] = checkpoint
+                self.store.add(checkpoint)
+            if "unavailable" in result:
+                raise RequestFailed(result["unavailable"])
+            if "not_proved" in result:
+                raise NotProved(**result["not_proved"])
+            if "downloads" not in result:
+                return result
+            # The timeout is the server's, so it starts after the first call, which may compile the module.
+            deadline = deadline or Deadline(self.timeout)
+            for file in result["downloads"]:
+                contents.pop(file["discard"], None)
+                if self._look_up(file["checkpoint"]):
+                    continue
+                deadline.follow(file)
+                try:
+                    contents[file["name"]] = self.downloader.get(file, deadline.time)
+                except RequestFailed as error:
+                    deadline.explain(error)
+                    raise
+
+    def _look_up(self, checkpoint_id: str | None) -> bool:
+        if checkpoint_id and checkpoint_id not in self.held and (checkpoint := self.store.get(checkpoint_id)):
+            self.held[checkpoint_id] = checkpoint
             return True
         return False
-
-    deadline = None
-    while True:
-        arguments["files"] = [{"name": name, "bytes": len(content)} for name, content in contents.items()]
-        arguments["checkpoints"] = [{"id": each.id, "data": each.data.hex()} for each in held.values()]
-        joined = b"".join([*contents.values(), *given_proofs])
-        try:
-            result = call(TEXT_MODULE, "obelysk_verify_response", to_json(arguments), *bodies, joined)
-        except NeedsCheckpoint as needs:
-            if look_up(needs.id):
-                continue
-            raise
-        for checkpoint in map(read_checkpoint, result.get("checkpoints", [])):
-            held[checkpoint.id] = checkpoint
-            store.add(checkpoint)
-        if verified := result.get("verified"):
-            for choice in verified["choices"]:
-                choice["checkpoint"] = held.get(choice["checkpoint"])
-            choices = [VerifiedChoice(**_with_message(choice)) for choice in verified["choices"]]
-            return VerifiedResponse(**verified | {"choices": choices})
-        if "unavailable" in result:
-            raise RequestFailed(result["unavailable"])
-        if "not_proved" in result:
-            raise NotProved(**result["not_proved"])
-        # The timeout is the server's, so it starts after the first call, which may compile the module.
-        deadline = deadline or Deadline(timeout)
-        for file in result["downloads"]:
-            contents.pop(file["discard"], None)
-            if look_up(file["checkpoint"]):
-                continue
-            deadline.follow(file)
-            try:
-                contents[file["name"]] = downloader.get(file, deadline.time)
-            except RequestFailed as error:
-                deadline.explain(error)
-                raise
 
 
 def verify_receipt(
@@ -278,7 +306,10 @@ def verify_receipt(
     options = _given({"log_key": log_key, "sent_at": sent_at, "raw": raw, "default_sampling": default_sampling})
     options |= _given({"api": api, "stored_items": stored_items}) | strictness(strict, allow)
     arguments = {"options": options} | ({} if model_id is ... else {"model_id": checked_model_id(model_id)})
-    verified = call(TEXT_MODULE, "obelysk_verify_receipt", to_json(arguments), *_bodies(request, response))["verified"]
+    return _read_receipt(call(TEXT_MODULE, "obelysk_verify_receipt", to_json(arguments), *_bodies(request, response))["verified"])
+
+
+def _read_receipt(verified: Any) -> VerifiedReceipt:
     return VerifiedReceipt(**verified | {"choices": [SignedChoice(**_with_message(choice)) for choice in verified["choices"]]})
 
 

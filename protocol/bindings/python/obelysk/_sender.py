@@ -15,6 +15,7 @@ from ._additions import (
     needs_seed,
     read_object,
     salt_fields,
+    sample_fields,
     seed_fields,
     with_fields,
 )
@@ -49,9 +50,10 @@ class _Listing:
 class Sender:
     """Replaces a client's `send`. Unlike an event hook, it comes before the client signs a body, and sees failures."""
 
-    def __init__(self, salt: str) -> None:
+    def __init__(self, salt: str, *, has_sample: bool) -> None:
         """All clients of a recorder share its salt, and what it learns about servers."""
         self._salt = salt
+        self._has_sample = has_sample
         self._listings: dict[tuple[str, str], _Listing] = {}
         self._unanswered_seeds: dict[tuple[str, bytes], list[Fields]] = {}
 
@@ -111,7 +113,8 @@ class Sender:
                 seed = unanswered.pop()
             except IndexError:
                 seed = seed_fields(offer)
-        if additions := level | continuation_fields(fields, offer) | salt_fields(fields, offer, self._salt) | seed:
+        proofs = continuation_fields(fields, offer) | (sample_fields(fields, offer) if self._has_sample else {})
+        if additions := level | proofs | salt_fields(fields, offer, self._salt) | seed:
             request = _with_body(request, with_fields(request.content, additions))
         attempt = _Attempt(request)
         try:

@@ -3,6 +3,7 @@
 use data_encoding::BASE64;
 use ed25519_dalek::{Signature, VerifyingKey};
 use sha2_bls::{Digest as _, Sha256};
+use std::fmt;
 use std::str::FromStr;
 
 /// The type of an Ed25519 signature of a text.
@@ -49,6 +50,20 @@ impl LogKey {
         parse().ok_or(InvalidLogKey)
     }
 
+    /// Returns the name that `serve` gives the log with this key.
+    #[must_use]
+    pub fn log_name(&self) -> String {
+        format!("obelysk.log/{}", hex::encode(&Sha256::digest(&self.0)[..8]))
+    }
+
+    /// Writes `name+id+key` for a log with this name.
+    #[must_use]
+    pub fn to_named(self, name: &str) -> String {
+        let id = hex::encode(self.id(name, TEXT_SIGNATURE));
+        let key = BASE64.encode(&[&[TEXT_SIGNATURE], &self.0[..]].concat());
+        format!("{name}+{id}+{key}")
+    }
+
     /// Returns the key's id for a log's name and a type of signature.
     #[must_use]
     pub fn id(&self, name: &str, signature_type: u8) -> [u8; 4] {
@@ -66,6 +81,12 @@ impl LogKey {
             VerifyingKey::from_bytes(&self.0)?.verify_strict(text.as_bytes(), &signature)
         };
         verify().is_ok()
+    }
+}
+
+impl fmt::Display for LogKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.to_named(&self.log_name()))
     }
 }
 

@@ -133,7 +133,7 @@ impl Receipt {
 }
 
 /// Decodes exactly `N` bytes of hexadecimal. Upper case is refused, so that each has one spelling.
-fn parse_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
+pub(super) fn parse_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let mut bytes = [0; N];
     hex::decode_to_slice(text, &mut bytes).ok()?;
     (hex::encode(bytes) == text).then_some(bytes)

@@ -3,6 +3,7 @@
 
 use super::compare::is_empty;
 use super::strict;
+use crate::receipt::SIGNATURE_COMMENT;
 use crate::verify::{Mismatch, malformed, printable};
 use serde_json::Value;
 
@@ -55,6 +56,13 @@ pub(super) fn is_stream(body: &str) -> bool {
         .any(|field| start.starts_with(field))
 }
 
+/// Whether a line is the comment with a stream's signature. Every client skips it, whatever its digits.
+#[must_use]
+pub fn is_signature(line: &str) -> bool {
+    let digits = line.strip_prefix(SIGNATURE_COMMENT);
+    digits.is_some_and(|it| it.len() == 128 && it.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
 /// Parses a stream, from whose start a byte order mark may have been removed.
 pub(super) fn read(body: &str, had_mark: bool) -> Result<Stream, Mismatch> {
     // A file that was saved on Windows has both characters at the end of every line.
@@ -74,6 +82,7 @@ pub(super) fn read(body: &str, had_mark: bool) -> Result<Stream, Mismatch> {
             [] => {}
             _ if is_done => return Err(malformed("it goes on after `[DONE]`")),
             [KEEP_ALIVE] => {}
+            [comment] if is_signature(comment) => {}
             [DONE] => is_done = true,
             [data] => stream.add(None, data)?,
             [name, data] => stream.add(Some(field(name, "event: ")?), data)?,

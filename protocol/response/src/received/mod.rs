@@ -11,6 +11,7 @@ mod chunks;
 mod compare;
 mod events;
 mod message;
+mod size;
 mod strict;
 mod translated;
 
@@ -18,8 +19,9 @@ pub(crate) use added::Unverified;
 pub(crate) use alphabet::FreeBytes;
 pub(crate) use chunks::cut_to_received;
 pub(crate) use compare::{Comparison, Coverage};
-pub use events::event_data;
+pub use events::{event_data, is_signature};
 pub use message::{VerifiedCall, VerifiedMessage};
+pub use size::{MAX_PARSED_BYTES, parsed_size};
 pub(crate) use translated::delta_text;
 
 use crate::reply::{Api, Request};

@@ -17,9 +17,12 @@ impl Comparison {
         translation: &Translation,
         received: &Value,
         events: Option<&[Value]>,
-        chat: Value,
+        mut chat: Value,
         level: VerifierLevel,
     ) -> Result<(), Mismatch> {
+        if matches!(translation.context, Context::Messages) {
+            self.allow_cached_tokens(received, &mut chat);
+        }
         // A stream that failed has no other output than its events.
         if chat["error"].is_null() {
             let mut proved = translation.writer().response(&chat);
@@ -52,6 +55,17 @@ impl Comparison {
             }
         }
         self.compare("events", &json!(events), &proved.into())
+    }
+
+    /// Gives a chat completion the cached tokens of a received message. No proof shows how the prompt's
+    /// tokens divide into cached ones and others, so only their sum is verified.
+    fn allow_cached_tokens(&mut self, received: &Value, chat: &mut Value) {
+        let cached = received["usage"]["cache_read_input_tokens"].as_u64();
+        if let Some(cached) = cached.filter(|count| (1..=self.max_cached_tokens).contains(count)) {
+            chat["usage"]["prompt_tokens_details"] = json!({ "cached_tokens": cached });
+            let paths = ["usage.cache_read_input_tokens", "usage.input_tokens"];
+            self.unverified.extend(paths.map(str::to_owned));
+        }
     }
 
     /// Gives the calls in a `proved` message the received inputs, if a client can have parsed the

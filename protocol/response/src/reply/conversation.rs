@@ -6,7 +6,7 @@ use super::level::{OLDEST_VERIFIER, VerifierLevel};
 use super::messages::{self, MessageError, Roles};
 use super::prompt::{Chat, Preamble, Prompt};
 use super::stored::Dialect;
-use super::{response_format, tools};
+use super::{billing_line, response_format, tools};
 use obelysk_text::chat::{Conversation, PromptEnd};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -98,6 +98,7 @@ pub fn take(
         }
         if dialect == Dialect::Current && level.keeps_whole_request() {
             add_names(&sent, &mut conversation.messages);
+            billing_line::remove(&mut conversation.messages);
         }
         let preamble = match turns_reasoning_on(&conversation.variables) {
             // Earlier dialects have reasoning in the content, which would then not be JSON.

@@ -7,6 +7,7 @@
 mod abilities;
 pub(crate) mod anthropic;
 pub(crate) mod api;
+mod billing_line;
 mod call_ids;
 mod calls;
 pub(crate) mod channels;

@@ -208,8 +208,7 @@ impl ApiWriter {
     }
 }
 
-/// Copies the number of cached tokens into `obelysk`. Both translated APIs have a field for it in
-/// `usage`, but no proof covers it.
+/// Copies the number of cached tokens into `obelysk`, where both translated APIs have it besides `usage`.
 fn with_cached_tokens(chat: &Value) -> Value {
     let mut chat = chat.clone();
     if let Some(count) = chat.pointer("/usage/prompt_tokens_details/cached_tokens")

@@ -71,7 +71,7 @@ impl Exchange {
         let mut deadline = Deadline::new(limit, downloader.now());
         let mut downloaded = BTreeMap::new();
         loop {
-            let mut evidence = evidence_of(&downloaded);
+            let mut evidence = Evidence::of_files(&downloaded);
             evidence.files.extend(&given.files);
             evidence.proofs.clone_from(&given.proofs);
             let known = checkpoints.len();
@@ -124,7 +124,7 @@ pub fn download_model(
     downloader: &mut dyn Downloader,
 ) -> Result<Registered, ResponseError> {
     loop {
-        let evidence = evidence_of(files);
+        let evidence = Evidence::of_files(files);
         let mut collector = Collector::new(model_id, super::DEFAULT_MAX_BYTES, &evidence);
         if let Some(registered) = collector.model()? {
             return Ok(registered);
@@ -133,14 +133,6 @@ pub fn download_model(
             let bytes = downloader.download(&download, Duration::MAX)?;
             files.insert(download.name, bytes);
         }
-    }
-}
-
-fn evidence_of(files: &BTreeMap<String, Vec<u8>>) -> Evidence<'_> {
-    let files = files.iter();
-    Evidence {
-        files: files.map(|(name, bytes)| (&**name, &**bytes)).collect(),
-        proofs: Vec::new(),
     }
 }
 

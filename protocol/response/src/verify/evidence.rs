@@ -52,6 +52,18 @@ pub struct Evidence<'a> {
     pub proofs: Vec<&'a [u8]>,
 }
 
+impl<'a> Evidence<'a> {
+    /// Borrows files, and has no proofs.
+    #[must_use]
+    pub fn of_files(files: &'a BTreeMap<String, Vec<u8>>) -> Self {
+        let files = files.iter();
+        Self {
+            files: files.map(|(name, bytes)| (&**name, &**bytes)).collect(),
+            proofs: Vec::new(),
+        }
+    }
+}
+
 /// An HTTP request that the caller must make. Any status but 200 is a failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]

@@ -306,6 +306,10 @@ impl Exchange {
         self.options.unfinished && has_chunks && self.choice(index)["finish_reason"].is_null()
     }
 
+    pub(crate) fn proof_ids(&self) -> impl Iterator<Item = String> {
+        (0..self.choice_count).map(|index| self.proof_id(index))
+    }
+
     pub(super) fn proof_id(&self, index: usize) -> String {
         let consecutive = self.id.wrapping_add(index as u128);
         format!(

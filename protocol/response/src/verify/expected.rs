@@ -58,7 +58,7 @@ impl Replay<'_> {
         Ok(comparison.unverified)
     }
 
-    fn response_id(&self) -> String {
+    pub(super) fn response_id(&self) -> String {
         let prefix = if self.request.kind == Kind::Chat {
             CHAT_PREFIX
         } else {

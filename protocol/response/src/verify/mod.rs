@@ -15,7 +15,9 @@ mod exchange;
 mod expected;
 mod parents;
 mod replay;
+mod rerun;
 mod stored;
+mod unproved;
 mod verdict;
 
 pub use crate::received::{VerifiedCall, VerifiedMessage};
@@ -26,6 +28,9 @@ pub(crate) use error::{malformed, quoted, unusable_request};
 pub use evidence::{Download, Evidence, model_files};
 pub(crate) use exchange::check_new_ids;
 pub use exchange::{Exchange, MAX_SKEW_SECONDS};
+pub(crate) use parents::verify_parent;
+pub use rerun::{GenerationRequest, Generator};
+pub use unproved::Description;
 pub use verdict::{VerifiedChoice, VerifiedResponse};
 
 use crate::known::is_known;
@@ -35,6 +40,7 @@ use crate::warnings::WarningPolicy;
 use compressed::TrustedKeys;
 use evidence::Collector;
 use obelysk_gates::compressed::VerificationKey;
+use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{Checkpoint, Tolerance, VerifierCache, VerifyOptions};
 use obelysk_text::files::CoveredFiles;
@@ -220,6 +226,18 @@ impl Exchange {
             .or_else(|error| readings.find_map(|other| check(other).ok()).ok_or(error));
         self.conclude(verified?, collector.declined)
     }
+}
+
+/// Returns the registration with this id, if the evidence has it with all of the model's files.
+pub(crate) fn authenticate_model(
+    model_id: Digest,
+    evidence: &Evidence<'_>,
+) -> Result<Registered, ResponseError> {
+    let missing = || ResponseError::Unavailable("a file of the model is missing".to_owned());
+    let registered = Collector::new(model_id, u64::MAX, evidence).model()?;
+    let registered = registered.ok_or_else(missing)?;
+    authenticate(&registered, evidence)?;
+    Ok(registered)
 }
 
 fn authenticate<'a>(

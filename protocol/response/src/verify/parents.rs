@@ -71,6 +71,23 @@ impl ChainVerifier<'_> {
     }
 }
 
+/// Verifies a proof only for its checkpoint, which is appended to `checkpoints`.
+pub(crate) fn verify_parent(
+    registered: &Registered,
+    model_id: Digest,
+    proof: &[u8],
+    checkpoints: &mut Vec<Checkpoint>,
+) -> Result<(), ResponseError> {
+    let options = VerifyOptions::any_statement().any_masks(true);
+    let mut verifier = ChainVerifier {
+        registered,
+        options: options.any_decoding(true),
+        checkpoints,
+        keys: TrustedKeys::new(model_id, None),
+    };
+    verifier.verify(proof).map(drop)
+}
+
 /// The proof that another one continues, according to the server.
 struct Parent {
     id: String,

@@ -62,7 +62,7 @@ impl ProvedModel {
         self.tokenizer.detokenizer.tokenizer()
     }
 
-    fn vocabulary(&self) -> Option<&Arc<Vocabulary>> {
+    pub fn vocabulary(&self) -> Option<&Arc<Vocabulary>> {
         let size = self.registered.descriptor.vocab();
         let build = || self.tokenizer.vocabulary(size, &self.eos_ids);
         self.vocabulary.get_or_init(build).as_ref()
@@ -86,7 +86,7 @@ impl ProvedModel {
         }
     }
 
-    fn encode(
+    pub fn encode(
         &self,
         request: &Request,
         dialect: Dialect,
@@ -193,7 +193,7 @@ impl<'a> Replay<'a> {
     }
 
     /// Applies grammar 2, unless the request has only strict tools and no proof can have masks.
-    fn constrain(&mut self) -> Result<(), ResponseError> {
+    pub fn constrain(&mut self) -> Result<(), ResponseError> {
         let can_mask = check_model(&self.model.registered).is_ok();
         if let Some(vocabulary) = can_mask.then(|| self.model.vocabulary()).flatten() {
             let constrained = self
@@ -209,7 +209,7 @@ impl<'a> Replay<'a> {
     }
 
     /// Reads a request, which is not constrained yet.
-    fn new(
+    pub fn new(
         exchange: &'a Exchange,
         model: &'a ProvedModel,
         terms: Terms,
@@ -237,7 +237,9 @@ impl<'a> Replay<'a> {
         }
         let parameters = &mut served.request.decoding.parameters;
         let mut scores = model.verdicts.iter().flat_map(Verdict::scores);
+        // Only a proof can show the earlier top-k, and a rerun has none.
         let has_earlier_top_k = parameters.has_implied_top_k()
+            && !model.verdicts.is_empty()
             && !scores.any(|score| score.decoding().has_growing_lists());
         if has_earlier_top_k {
             *parameters = with_earlier_top_k(parameters.clone());
@@ -318,7 +320,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    fn warnings(&self, answers: &[Answer<'_>]) -> Warnings {
+    pub fn warnings(&self, answers: &[Answer<'_>]) -> Warnings {
         let options = &self.exchange.options;
         let about_model = answers
             .iter()

@@ -1,5 +1,6 @@
 //! Tests the way from a request to its prompt, and from a completion to its reply.
 
+mod billing_lines;
 mod calls;
 mod constraints;
 mod exact_schemas;

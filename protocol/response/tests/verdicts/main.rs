@@ -8,6 +8,8 @@ mod mutations;
 mod parents;
 mod readings;
 mod receipts;
+mod run_files;
+mod samples;
 mod translated;
 mod uniqueness;
 mod warnings;

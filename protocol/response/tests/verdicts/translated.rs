@@ -452,3 +452,32 @@ fn references_are_resolved_from_earlier_verdicts() {
         Err(ResponseError::Rejected(_))
     ));
 }
+
+#[test]
+fn the_cached_and_the_other_input_tokens_of_a_message_add_up_to_its_prompt() {
+    let request = messages_request(json!({}));
+    let mut chat = chat_response(Api::Messages, &request, "pay", "stop");
+    let prompt_tokens = chat["usage"]["prompt_tokens"].as_u64().unwrap();
+    chat["usage"]["prompt_tokens_details"] = json!({ "cached_tokens": 16 });
+    let body = writer(Api::Messages, &request).body(&chat);
+    assert_eq!(accepts(&request, &body, true), [true; 2]);
+    let counts = |cached: u64, other: u64| {
+        format!(r#""cache_read_input_tokens":{cached},"input_tokens":{other}"#)
+    };
+    let honest = counts(16, prompt_tokens - 16);
+    assert!(body.contains(&honest), "{body}");
+    for forged in [counts(16, prompt_tokens), counts(prompt_tokens + 1, 0)] {
+        let [by_proof, _] = accepts(&request, &body.replace(&honest, &forged), true);
+        assert!(!by_proof, "{forged}");
+    }
+
+    let request = messages_request(json!({ "stream": true }));
+    let mut chunks = chunks(
+        &chat_response(Api::Messages, &request, "pay", "stop"),
+        &[ARGUMENTS],
+    );
+    chunks.last_mut().unwrap()["usage"] = chat["usage"].take();
+    let stream = named_stream(&translate_all(Api::Messages, &request, &chunks));
+    assert!(stream.contains(&honest), "{stream}");
+    assert_eq!(accepts(&request, &stream, true), [true; 2]);
+}

@@ -1,6 +1,6 @@
 //! Fetches the leader's overview, and judges a cluster's health for `status`, `top` and the page.
 
-use super::observe::{is_cancelled, short_id, status_json, strip_control_chars};
+use super::observe::{format_duration, is_cancelled, short_id, status_json, strip_control_chars};
 use super::service_watch::ServiceWatch;
 use crate::cli::cluster::admin_client::AdminClient;
 use crate::cli::common::output::{format_size, plural};
@@ -16,6 +16,8 @@ use std::time::Duration;
 
 /// A failed job is a problem for this long, as in the alert `ObelyskJobsFailed`.
 const RECENT_FAILURE_S: u64 = 15 * 60;
+/// Nodes reconnect within this time after a restart or a change of leader, so that is no problem.
+const AWAY_WARNING_S: u64 = 10;
 /// A lasting join token is a problem from this long before its end.
 const TOKEN_WARNING_S: u64 = 3 * 86_400;
 /// A difference between clocks is a problem from this size on, well before the cluster refuses a machine for it.
@@ -50,6 +52,7 @@ impl Health {
                 problems.extend(coordinator_problems(overview));
                 problems.extend(clock_problems(overview, unix_now()));
                 problems.extend(autoscaler_problem(overview));
+                problems.extend(away_problem(overview, status));
                 problems.extend(overview.models.iter().filter_map(supply_problem));
                 problems.extend(submission_problems(overview));
                 problems.extend(token_problem(overview, status.unix_s));
@@ -139,6 +142,7 @@ impl Health {
         value["backlog_jobs"] = json!(overview.map(|o| o.backlog_jobs));
         value["autoscaler"] = json!(overview.map(|o| &o.autoscaler));
         value["gpu_nodes"] = json!(overview.map(|o| &o.gpu_nodes));
+        value["away_nodes"] = json!(overview.map(|o| &o.away_nodes));
         value["models"] = json!(overview.map(|o| &o.models));
         value["credentials"] = json!(overview.map(|o| &o.credentials));
         value
@@ -191,6 +195,20 @@ fn autoscaler_problem(overview: &Overview) -> Option<String> {
     Some(format!(
         "the autoscaler, which has rented {hours:.2} machine-hours, {reason}"
     ))
+}
+
+/// Names the last node to leave a cluster that has none connected. An autoscaler may intend that.
+fn away_problem(overview: &Overview, status: &Status) -> Option<String> {
+    let node = (overview.away_nodes.first()).filter(|node| node.away_s >= AWAY_WARNING_S)?;
+    let is_problem = status.nodes[NodeState::Here as usize] == 0 && overview.autoscaler.is_none();
+    is_problem.then(|| {
+        format!(
+            "no node is connected, and {} has been away for {}: {}",
+            node.name,
+            format_duration(node.away_s.saturating_mul(1000)),
+            node.reason
+        )
+    })
 }
 
 fn submission_problems(overview: &Overview) -> impl Iterator<Item = String> {
@@ -403,6 +421,27 @@ pub(super) mod tests {
                 .zip(expected)
                 .all(|(text, part)| text.contains(part))
         );
+    }
+
+    #[test]
+    fn an_away_node_is_a_problem_if_it_was_the_last_and_no_autoscaler_runs() {
+        let problems = |connected: u32, autoscaler: Value| {
+            let mut status = quiet_status();
+            status.desired_nodes = 0;
+            status.nodes[NodeState::Here as usize] = connected;
+            let node =
+                json!({ "name": "cpu1", "away_s": 305, "reason": "its connection was lost" });
+            let overview = json!({ "away_nodes": [node], "autoscaler": autoscaler });
+            Health::new(&status, &[], serde_json::from_value(overview).ok()).problems
+        };
+        assert_eq!(
+            problems(0, Value::Null),
+            [
+                "no node is connected, and cpu1 has been away for 5 min 05 s: its connection was lost"
+            ]
+        );
+        assert_eq!(problems(1, Value::Null), [""; 0]);
+        assert_eq!(problems(0, json!({})), [""; 0]);
     }
 
     #[test]

@@ -25,9 +25,11 @@ use crate::cli::common::output::{Out, hex};
 use crate::cli::tools::secrets::loaded;
 pub(crate) use assess::Assessor;
 use obelysk_endpoint::audit::{
-    Assessment, HistoryProof, Report, Scope, check_with_criteria, folder_reader, render, sample_log,
+    Assessment, HistoryProof, Report, ReportEntry, Scope, check_with_criteria, folder_reader,
+    render, sample_log,
 };
 use obelysk_endpoint::log::{self, DataKey, LogError};
+use obelysk_endpoint::proofs::StoredChains;
 use obelysk_endpoint::receipt::ClientReceipts;
 use obelysk_runtime::cluster::remote::{ClusterClient, GenerateOn};
 use obelysk_runtime::models::model_folder::ModelFolder;
@@ -166,11 +168,14 @@ pub(crate) fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failur
         recipients: &recipients,
         is_private: encryption.is_some(),
     };
+    // A chain of proofs is many times larger than one proof of its last answer, which matters in a store.
+    let chains = (args.prove && stores.is_empty()).then(|| StoredChains::read(&state, data_key));
     let (mut verdict, mut files) = build_report(
         out,
         home,
         &models,
         answers.collect(),
+        chains.transpose()?,
         args,
         &protection,
         &assessor,
@@ -320,6 +325,7 @@ fn build_report(
     home: &Home,
     models: &[ModelFolder],
     mut answers: Vec<ModelAnswers<'_>>,
+    chains: Option<StoredChains>,
     args: &AuditArgs,
     protection: &Protection<'_>,
     assessor: &Assessor<'_>,
@@ -355,9 +361,16 @@ fn build_report(
         args.proof
             .iter()
             .try_for_each(|file| reuse_proof(file, proof_dir, &mut answers, &mut report))?;
-        for model_answers in answers {
+        let selected = report.entries.iter().filter_map(|it| Some(it.read()?.0.n));
+        let with_receipts = assessor.receipts().map(ClientReceipts::entries);
+        let disclosed = selected.chain(with_receipts.unwrap_or_default()).collect();
+        for mut model_answers in answers {
+            if let Some(chains) = &chains {
+                model_answers.reuse_chains(chains, &disclosed, proof_dir, &mut report.entries)?;
+            }
             model_answers.prove(out, home, args, proof_dir, &mut report.entries)?;
         }
+        report.mark_chains();
     }
     let registered: Vec<_> = models.iter().map(|model| &model.registered).collect();
     let mut checked = check_with_criteria(
@@ -391,16 +404,13 @@ fn build_report(
         &args.out.join(REPORT_FILE),
         &serde_json::to_vec_pretty(&file)?,
     )?;
-    let report = file.report;
+    let mut report = file.report;
     write_private(
         &args.out.join(PAGE_FILE),
         render(&report, &assessment).as_bytes(),
     )?;
-    let files: BTreeSet<String> = report
-        .entries
-        .into_iter()
-        .filter_map(|entry| Some(entry.proof?.0))
-        .collect();
+    let files = report.entries.iter_mut().flat_map(ReportEntry::proof_files);
+    let files: BTreeSet<String> = files.map(std::mem::take).collect();
     // List the report last, so that all other files are already uploaded when it appears.
     Ok((
         verdict,
@@ -568,9 +578,8 @@ fn encrypt_report(
             let text = encrypt_bytes(entry.body.as_bytes(), recipients, true)?;
             entry.body = String::from_utf8(text).map_err(Failure::input)?;
         }
-        let Some((file, _)) = &mut entry.proof else {
-            continue;
-        };
+    }
+    for file in report.entries.iter_mut().flat_map(ReportEntry::proof_files) {
         if !encrypted_names.contains_key(file) {
             let bytes =
                 encrypt_bytes(&read_file(file).map_err(Failure::input)?, recipients, false)?;

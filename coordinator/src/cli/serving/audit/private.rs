@@ -6,7 +6,7 @@ use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use crate::cli::serving::home_key;
-use obelysk_endpoint::audit::Report;
+use obelysk_endpoint::audit::{Report, ReportEntry};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -67,11 +67,7 @@ impl ReportEncryption {
 /// proof's hash with that of a proof of a guessed text.
 pub(crate) fn number_proofs(report: &mut Report, folder: &Path) -> Result<(), Failure> {
     let mut new_names: BTreeMap<String, String> = BTreeMap::new();
-    for (name, _) in report
-        .entries
-        .iter_mut()
-        .filter_map(|entry| entry.proof.as_mut())
-    {
+    for name in report.entries.iter_mut().flat_map(ReportEntry::proof_files) {
         if !new_names.contains_key(name) {
             let new_name = format!("proof-{}.obk", new_names.len() + 1);
             obelysk_files::rename(&folder.join(&*name), &folder.join(&new_name))?;

@@ -11,13 +11,16 @@ use crate::cli::serving::args::AuditArgs;
 use crate::cli::serving::gpus::LocalGpus;
 use crate::cli::serving::stores::{ReportSize, estimate_proof_bytes};
 use obelysk_coordinator_server::AUDIT_CLIENT;
-use obelysk_endpoint::audit::{Criteria, ReportEntry, check_proof_matches};
+use obelysk_endpoint::audit::{Criteria, ProofVerifier, ReportEntry, check_proof_matches};
 use obelysk_endpoint::encode;
 use obelysk_endpoint::log::{AnswerDecoding, Body, Kind, Line, given_completion};
+use obelysk_endpoint::proofs::StoredChains;
 use obelysk_model::infer::int16::score::Measured;
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::lists::{self, MAX_MASK_VALUES, SequenceLists};
-use obelysk_protocol::verifier::{CompletionScore, Rejection, Tolerance, VerifyOptions, verify};
+use obelysk_protocol::verifier::{
+    CompletionScore, Rejection, Tolerance, Verdict, VerifyOptions, verify,
+};
 use obelysk_runtime::cluster::remote::{self, ClusterClient};
 use obelysk_runtime::cluster::submit::JobClient;
 use obelysk_runtime::inference::generate::Tokens;
@@ -27,7 +30,8 @@ use obelysk_runtime::proving::nodes::Nodes;
 use obelysk_runtime::text::prompts::Prompt;
 use obelysk_runtime::ungrouped::modes::{JobMode, smallest_proof_bytes};
 use obelysk_sdk::{Inference, ProveOptions};
-use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -53,6 +57,20 @@ pub(crate) struct ModelAnswers<'a> {
     decodings: BTreeMap<usize, AnswerDecoding>,
     /// The lists and gaps of those answers, once the model has run over them.
     measured: BTreeMap<usize, Measured>,
+}
+
+/// Adds a proof to a report's folder, and returns its name.
+fn write_proof(folder: &Path, proof: &[u8]) -> Result<String, Failure> {
+    let name = format!("{}.obk", blake3::hash(proof).to_hex());
+    write_private(&folder.join(&name), proof)?;
+    Ok(name)
+}
+
+/// Whether a proof reveals no more than the beginning of a text. Masks and biases are not in the text.
+fn shows_only(verdict: &Verdict, text: &[u32]) -> bool {
+    let is_plain =
+        |score: &CompletionScore| score.masks().is_empty() && !score.decoding().is_adjusted();
+    text.starts_with(&verdict.accepted().ids) && verdict.scores().iter().all(is_plain)
 }
 
 impl<'a> ModelAnswers<'a> {
@@ -282,36 +300,102 @@ impl<'a> ModelAnswers<'a> {
             Ok(verdict) => verdict,
             Err(error) => return Ok(Err(error)),
         };
-        let accepted = verdict.accepted();
-        let name = format!("{}.obk", blake3::hash(&bytes).to_hex());
-        for sequence_index in 0..accepted.sequences.len().max(1) {
-            for (entry_index, ..) in self.pending.extract_if(.., |(entry_index, line, body)| {
-                let proved = verdict.scores().get(sequence_index);
-                let measured = self
-                    .measured
-                    .get(entry_index)
-                    .map(|measured| &measured.score);
-                let [proved_masks, masks] =
-                    [proved, measured].map(|score| score.map_or(&[][..], CompletionScore::masks));
-                let logged = self.decodings.get(entry_index).cloned().unwrap_or_default();
-                let has_decoding = |score: &CompletionScore| {
-                    let logged = logged.sampled(score.decoding().sampling());
-                    logged.first_difference(score.decoding()).is_none()
-                };
-                proved_masks == masks
-                    && proved.is_none_or(has_decoding)
-                    && check_proof_matches(accepted, sequence_index, line, body).is_ok()
-            }) {
-                entries[entry_index].proof = Some((name.clone(), sequence_index));
+        for sequence_index in 0..verdict.accepted().sequences.len().max(1) {
+            let covered =
+                (self.pending.iter()).filter(|it| self.covers(&verdict, sequence_index, it));
+            let covered: Vec<usize> = covered.map(|(entry_index, ..)| *entry_index).collect();
+            if !covered.is_empty() {
+                let name = write_proof(folder, &bytes)?;
+                for &entry_index in &covered {
+                    entries[entry_index].proof = Some((name.clone(), sequence_index));
+                }
+                self.pending
+                    .retain(|(entry_index, ..)| !covered.contains(entry_index));
             }
         }
-        if entries
-            .iter()
-            .any(|entry| entry.proof.as_ref().is_some_and(|(file, _)| *file == name))
-        {
-            write_private(&folder.join(&name), &bytes)?;
-        }
         Ok(Ok(()))
+    }
+
+    /// Whether a valid proof's sequence is an answer, with its masks and decoding.
+    fn covers(
+        &self,
+        verdict: &Verdict,
+        sequence_index: usize,
+        (entry_index, line, body): &IndexedAnswer,
+    ) -> bool {
+        let proved = verdict.scores().get(sequence_index);
+        let measured = self
+            .measured
+            .get(entry_index)
+            .map(|measured| &measured.score);
+        let [proved_masks, masks] =
+            [proved, measured].map(|score| score.map_or(&[][..], CompletionScore::masks));
+        let logged = self.decodings.get(entry_index).cloned().unwrap_or_default();
+        let has_decoding = |score: &CompletionScore| {
+            let logged = logged.sampled(score.decoding().sampling());
+            logged.first_difference(score.decoding()).is_none()
+        };
+        proved_masks == masks
+            && proved.is_none_or(has_decoding)
+            && check_proof_matches(verdict.accepted(), sequence_index, line, body).is_ok()
+    }
+
+    /// Reuses the server's continued proofs, and removes their answers from the pending list. `disclosed`
+    /// has the numbers of the answers whose texts the auditor gets anyway.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be written.
+    pub(crate) fn reuse_chains(
+        &mut self,
+        chains: &StoredChains,
+        disclosed: &BTreeSet<u64>,
+        folder: &Path,
+        entries: &mut [ReportEntry],
+    ) -> Result<(), Failure> {
+        let read = |number: &str| {
+            let proof = number.parse().ok().and_then(|number| chains.proof(number));
+            proof.ok_or_else(String::new)
+        };
+        let mut verifier = ProofVerifier::new(&read);
+        // The file of each proof in the report, or `None` if the server has deleted it meanwhile.
+        let mut written: BTreeMap<u64, Option<String>> = BTreeMap::new();
+        for answer @ (entry_index, line, body) in &self.pending {
+            let Some(mut numbers) = chains.ancestors(line.n) else {
+                continue;
+            };
+            numbers.push(line.n);
+            let names: Vec<String> = numbers.iter().map(u64::to_string).collect();
+            let names: Vec<&str> = names.iter().map(String::as_str).collect();
+            // An answer whose stored proofs are of no use is proved anew.
+            let Ok(verdicts) = verifier.verify(&self.model.registered, &self.model.id, &names)
+            else {
+                continue;
+            };
+            let mut links = numbers.iter().zip(&verdicts);
+            if !verdicts
+                .last()
+                .is_some_and(|own| self.covers(own, 0, answer))
+                || !links
+                    .all(|(number, link)| disclosed.contains(number) || shows_only(link, &body.ids))
+            {
+                continue;
+            }
+            for &number in &numbers {
+                if let Entry::Vacant(vacant) = written.entry(number) {
+                    let name = chains
+                        .proof(number)
+                        .map(|bytes| write_proof(folder, &bytes));
+                    vacant.insert(name.transpose()?);
+                }
+            }
+            let files: Option<Vec<String>> = numbers.iter().map(|it| written[it].clone()).collect();
+            let mut files = files.unwrap_or_default();
+            entries[*entry_index].proof = files.pop().map(|file| (file, 0));
+            entries[*entry_index].earlier_proofs = files;
+        }
+        self.pending
+            .retain(|(entry_index, ..)| entries[*entry_index].proof.is_none());
+        Ok(())
     }
 
     /// Proves the remaining answers, batching up to `MAX_PROOF_ROWS` rows per proof. Embeddings are
@@ -388,8 +472,7 @@ impl<'a> ModelAnswers<'a> {
                 ProveOptions::default().mode(JobMode::smallest_on_nodes(registered).into())
             };
             let proof = prover.prove(&model, &Inference::from_measured(&model, batch), &options)?;
-            let file = format!("{}.obk", blake3::hash(proof.bytes()).to_hex());
-            write_private(&folder.join(&file), proof.bytes())?;
+            let file = write_proof(folder, proof.bytes())?;
             for (sequence_index, (entry_index, ..)) in group.iter().enumerate() {
                 entries[*entry_index].proof = Some((file.clone(), sequence_index));
             }

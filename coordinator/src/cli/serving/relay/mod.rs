@@ -150,6 +150,8 @@ fn to_key_command(home: &Home, command: RelayKeyCommand) -> KeyCommand {
             model: Vec::new(),
             per_minute: None,
             monthly_tokens: None,
+            monthly_proved_tokens: None,
+            operator: false,
             of: state(folder),
         },
         RelayKeyCommand::List { folder } => KeyCommand::List { of: state(folder) },

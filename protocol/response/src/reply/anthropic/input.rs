@@ -160,9 +160,11 @@ fn translate_thinking(fields: &mut Fields) -> Result<(), RequestError> {
     };
     let is_on = match thinking["type"].as_str() {
         Some("enabled" | "adaptive") => true,
-        Some("disabled") => false,
+        // This is how clients turn reasoning off for Anthropic's models that refuse `disabled`.
+        Some("disabled" | "between_tools") => false,
         _ => {
-            let problem = "must have the `type` `enabled`, `adaptive` or `disabled`";
+            let problem =
+                "must have the `type` `enabled`, `adaptive`, `between_tools` or `disabled`";
             return Err(RequestError::invalid_value("thinking", problem));
         }
     };

@@ -128,7 +128,7 @@ impl MessageWriter {
         self.message = json!({
             "id": format!("{MESSAGE_PREFIX}{digits}"), "type": "message", "role": "assistant", "model": chunk["model"],
             "created": chunk["created"], "content": [], "stop_reason": null, "stop_sequence": null,
-            "usage": usage(&json!(0), &json!(0)),
+            "usage": usage(&json!({ "prompt_tokens": 0, "completion_tokens": 0 })),
         });
         self.events
             .push(json!({ "type": "message_start", "message": self.message }));
@@ -188,7 +188,7 @@ impl MessageWriter {
         }
         self.close();
         let message = &mut self.message;
-        message["usage"] = usage(&counts["prompt_tokens"], &counts["completion_tokens"]);
+        message["usage"] = usage(counts);
         let delta = json!({ "stop_reason": message["stop_reason"], "stop_sequence": message["stop_sequence"] });
         self.events.extend([
             json!({ "type": "message_delta", "delta": delta, "usage": message["usage"] }),
@@ -201,12 +201,15 @@ fn text_block() -> Value {
     json!({ "type": "text", "text": "" })
 }
 
-/// Returns a message's `usage`. Cached tokens are among its input tokens, because no proof shows
-/// which were cached.
-fn usage(input_tokens: &Value, output_tokens: &Value) -> Value {
+/// Translates a chat's `usage`. In this API, the input tokens exclude the cached ones.
+fn usage(counts: &Value) -> Value {
+    let cached = counts["prompt_tokens_details"]["cached_tokens"]
+        .as_u64()
+        .unwrap_or(0);
+    let uncached = (counts["prompt_tokens"].as_u64()).map(|all| all.saturating_sub(cached));
     json!({
-        "input_tokens": input_tokens, "output_tokens": output_tokens,
-        "cache_creation_input_tokens": 0, "cache_read_input_tokens": 0,
+        "input_tokens": uncached, "output_tokens": counts["completion_tokens"],
+        "cache_creation_input_tokens": 0, "cache_read_input_tokens": cached,
     })
 }
 

@@ -363,12 +363,13 @@ impl ResponseWriter {
         self.close_call(self.is_cut_off);
         let output = std::mem::take(&mut self.output);
         let reasoning_tokens = usage["completion_tokens_details"]["reasoning_tokens"].as_u64();
+        let cached_tokens = usage["prompt_tokens_details"]["cached_tokens"].as_u64();
         self.update(json!({
             "status": status, "output": output,
             "incomplete_details": self.is_cut_off.then(|| json!({ "reason": "max_output_tokens" })),
             "usage": {
                 "input_tokens": usage["prompt_tokens"], "output_tokens": usage["completion_tokens"], "total_tokens": usage["total_tokens"],
-                "input_tokens_details": { "cached_tokens": 0, "cache_write_tokens": 0 },
+                "input_tokens_details": { "cached_tokens": cached_tokens.unwrap_or(0), "cache_write_tokens": 0 },
                 "output_tokens_details": { "reasoning_tokens": reasoning_tokens.unwrap_or(0) },
             },
         }));

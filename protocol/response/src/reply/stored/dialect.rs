@@ -8,7 +8,7 @@ pub enum Dialect {
     /// Reasoning has its own fields, in replies and in a request's messages.
     #[default]
     Current,
-    /// A message's `name` is dropped.
+    /// A message's `name` is dropped, and a system prompt keeps its line of billing data.
     Unnamed,
     /// In addition, reasoning is part of the content, and a continued message is never trimmed.
     InlineReasoning,
