@@ -215,7 +215,7 @@ pub fn gate_table(f: impl Fn(f64) -> f64, f_in: i32, f_out: i32) -> Vec<i16> {
 pub(crate) const CAP_MAX: i32 = (1 << 20) - 1;
 
 /// Soft cap of scores: entry `t + 2^15` is `cap tanh(t / cap)` in steps of 1/4096, with t in steps
-/// of `step`; rounded half to even and clamped to [`CAP_MAX`].
+/// of `step`; rounded half to even and clamped to `CAP_MAX`.
 #[must_use]
 pub fn score_cap_table(cap: f64, step: f64) -> Vec<i32> {
     let entry = |t: i32| (4096.0 * cap * libm::tanh(f64::from(t) * step / cap)).round_ties_even();

@@ -16,7 +16,7 @@ use std::ops::Range;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Parallelism {
-    /// Each GPU holds a [`Slice`] of every layer, and all work on a token at once.
+    /// Each GPU holds a `Slice` of every layer, and all work on a token at once.
     Tensor,
     /// Each GPU holds a stage of whole layers, and they work on a token in turn.
     Pipeline,

@@ -32,7 +32,7 @@ pub(crate) use hybrid::FloatDelta;
 /// offset, and its constant multipliers are folded into the weights.
 ///
 /// In a mixture of experts, `gate`, `up` and `down` hold the experts' matrices one after another,
-/// and `gate` ends with the router's rows. [`Self::expert`] and [`Self::router`] select them.
+/// and `gate` ends with the router's rows. `expert` and `router` select them.
 /// `gate_bias` then holds the [experts' biases](Self::expert_biases), followed by the
 /// [attention sinks](Self::sinks). In a slice, the fields of the absent block are empty.
 #[derive(Clone, Debug, Default, PartialEq)]

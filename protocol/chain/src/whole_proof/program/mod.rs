@@ -184,7 +184,7 @@ pub enum Entries {
     Fixed(Vec<(u32, u32)>),
     /// `(t, id of row t)` for every real row t.
     Ids,
-    /// `(s, s + target_s 2^token_log)` for every row s. Padding rows use [`RowBlock::filling`] as
+    /// `(s, s + target_s 2^token_log)` for every row s. Padding rows use `RowBlock::filling` as
     /// their target.
     Targets,
     /// The entries of [`Self::Ids`], plus these fixed entries.
