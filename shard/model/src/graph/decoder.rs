@@ -33,7 +33,7 @@ pub(crate) use hybrid::FloatDelta;
 ///
 /// In a mixture of experts, `gate`, `up` and `down` hold the experts' matrices one after another,
 /// and `gate` ends with the router's rows. `expert` and `router` select them.
-/// `gate_bias` then holds the [experts' biases](Self::expert_biases), followed by the
+/// `gate_bias` then holds the experts' biases, followed by the
 /// [attention sinks](Self::sinks). In a slice, the fields of the absent block are empty.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FloatLayer {
