@@ -62,10 +62,10 @@ pub fn start(
     if !args.listen.ip().is_loopback() {
         if client_key.is_none() {
             let text = "without --client-key-file, --listen must be a loopback address such as \
-                        127.0.0.1:8100, because whoever reaches the proxy can use its API key";
+                        127.0.0.1:8100, because any client of the proxy can use its API key";
             return Err(StartError::Input(text.to_owned()));
         }
-        let text = "the proxy has no TLS, so whoever is between it and its clients can read their key \
+        let text = "the proxy has no TLS, so anyone between it and its clients can read their key \
                     and change their answers: keep that network private";
         report(Severity::Warning, text);
     }

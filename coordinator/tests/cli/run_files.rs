@@ -13,7 +13,7 @@ use crate::upstream::InexactEngine;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 
-/// What a third party knows of a server, from another source than the file.
+/// A third party's knowledge of a server, from another source than the file.
 struct Seller {
     model_id: String,
     log_key: String,

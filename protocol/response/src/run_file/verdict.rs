@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 /// A verdict lists this many steps of each outcome, so that its size does not grow with the file.
 const MAX_LISTED_STEPS: u64 = 20;
 
-/// What a file shows about one step. A later outcome is a graver one.
+/// The outcome of one step. The variants are in the order of rising severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
@@ -59,7 +59,7 @@ impl Outcome {
 pub struct Finding {
     /// The step's number in its file, from 1.
     pub step: u64,
-    /// What the file shows about it.
+    /// The step's outcome.
     pub outcome: Outcome,
     /// The reason, unless it is proved or reproduced.
     pub reason: Option<String>,
