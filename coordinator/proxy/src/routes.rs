@@ -7,19 +7,17 @@ use crate::prepare::Prepared;
 use crate::proxy::Proxy;
 use crate::turn::Turn;
 use axum::body::{Body, Bytes};
-use futures_util::StreamExt as _;
 use hyper::body::Incoming;
 use hyper::{Method, Request, Response, StatusCode};
+use obelysk_net::http::read_body;
 use obelysk_response::reply::{Api, ApiWriter, Kind, MAX_BODY_BYTES, translate};
 use obelysk_response::verify::printable;
 use serde_json::{Value, json};
 use std::sync::Arc;
-use std::time::Duration;
 
 const COUNT_TOKENS: &str = "/v1/messages/count_tokens";
 const HEALTH: &str = "/health";
 const SAMPLE: &str = "/v1/sample";
-const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Responds to any request.
 pub async fn respond(proxy: Arc<Proxy>, request: Request<Incoming>) -> Response<Body> {
@@ -49,7 +47,8 @@ async fn route(
 ) -> Result<Response<Body>, ClientError> {
     let (head, body) = request.into_parts();
     guard::check(&head, proxy.client_key.as_ref())?;
-    let body = read_body(body).await;
+    let body = (read_body(body, MAX_BODY_BYTES).await)
+        .map_err(|refusal| ClientError::new(refusal.status, refusal.code, refusal.text));
     let not_found = |text| Err(ClientError::new(StatusCode::NOT_FOUND, "unknown_url", text));
     let json = |value: Value| Ok(json_response(value.to_string()));
     if head.method == Method::GET && head.uri.path() == SAMPLE {
@@ -78,43 +77,6 @@ async fn route(
             "unknown route or method: the base URL ends with /v1 for OpenAI's clients, and without \
              it for Anthropic's",
         ),
-    }
-}
-
-/// Returns the whole body. One that is too large is still read to its end, because a client that is still sending
-/// misses the error.
-async fn read_body(body: Incoming) -> Result<Bytes, ClientError> {
-    let mut frames = Body::new(body).into_data_stream();
-    let mut bytes = Some(Vec::new());
-    let read = async {
-        while let Some(frame) = frames.next().await {
-            let frame = frame.ok()?;
-            bytes.take_if(|bytes| bytes.len() + frame.len() > MAX_BODY_BYTES);
-            if let Some(bytes) = &mut bytes {
-                bytes.extend_from_slice(&frame);
-            }
-        }
-        Some(())
-    };
-    let end = tokio::time::timeout(BODY_TIMEOUT, read).await;
-    match (bytes, end) {
-        (Some(bytes), Ok(Some(()))) => Ok(bytes.into()),
-        (Some(_), Err(_)) => {
-            let text = "the body did not arrive in time";
-            Err(ClientError::new(
-                StatusCode::REQUEST_TIMEOUT,
-                "request_timeout",
-                text,
-            ))
-        }
-        _ => {
-            let text = format!("the body has more than {MAX_BODY_BYTES} bytes, or was truncated");
-            Err(ClientError::new(
-                StatusCode::PAYLOAD_TOO_LARGE,
-                "request_too_large",
-                text,
-            ))
-        }
     }
 }
 

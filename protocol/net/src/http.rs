@@ -1,9 +1,12 @@
 //! The parts that all HTTP servers of the project share: a limit on open connections, and limits on
-//! request headers.
+//! request headers and bodies.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use http_body_util::BodyExt as _;
+use hyper::StatusCode;
+use hyper::body::{Body, Bytes};
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioTimer;
 use tokio::net::{TcpListener, TcpStream};
@@ -11,6 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Delay after a failed `accept`, which usually means that the process is out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A TCP listener that limits the number of open connections. Further clients wait in the operating
 /// system's queue.
@@ -65,6 +69,53 @@ pub fn server(header_timeout: Duration, max_header_bytes: usize) -> http1::Build
         .header_read_timeout(header_timeout)
         .max_buf_size(max_header_bytes);
     server
+}
+
+/// The response to a request whose body was too slow or too large.
+#[derive(Debug)]
+pub struct BodyRefusal {
+    /// The HTTP status.
+    pub status: StatusCode,
+    /// The error's code in the API.
+    pub code: &'static str,
+    /// The message for the client.
+    pub text: String,
+}
+
+/// Returns a request's whole body. One that is too large is still read to its end, because closing
+/// a connection with unread bytes resets it, and the client would never see the error.
+///
+/// # Errors
+/// If the body is late, truncated, or longer than `max_bytes`.
+pub async fn read_body(
+    mut body: impl Body<Data = Bytes> + Unpin,
+    max_bytes: usize,
+) -> Result<Bytes, BodyRefusal> {
+    let mut bytes = Some(Vec::new());
+    let read = async {
+        while let Some(frame) = body.frame().await {
+            let data = frame.ok()?.into_data().unwrap_or_default();
+            bytes.take_if(|bytes| bytes.len() + data.len() > max_bytes);
+            if let Some(bytes) = &mut bytes {
+                bytes.extend_from_slice(&data);
+            }
+        }
+        Some(())
+    };
+    let end = tokio::time::timeout(BODY_TIMEOUT, read).await;
+    match (bytes, end) {
+        (Some(bytes), Ok(Some(()))) => Ok(bytes.into()),
+        (Some(_), Err(_)) => Err(BodyRefusal {
+            status: StatusCode::REQUEST_TIMEOUT,
+            code: "request_timeout",
+            text: "the body did not arrive in time".to_owned(),
+        }),
+        _ => Err(BodyRefusal {
+            status: StatusCode::PAYLOAD_TOO_LARGE,
+            code: "request_too_large",
+            text: format!("the body has more than {max_bytes} bytes, or was truncated"),
+        }),
+    }
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use super::{OPEN, RecordedBatch};
 use crate::database::{DatabaseError, Parameter, parameters};
+use crate::proofs::EITHER_VARIANT;
 use crate::store::Store;
 use obelysk_net::service::{Dialer, ServiceError, jobs};
 use std::collections::BTreeSet;
@@ -11,8 +12,6 @@ const INTERVAL: Duration = Duration::from_secs(3);
 /// A job that the cluster does not show to this server may be on its way there, or be another team's. Its row stays
 /// this long for the server that has submitted it.
 const UNKNOWN_JOB_RETENTION_MS: u64 = 600_000;
-/// The `variant` of a promise that either an own or a continued proof keeps.
-const EITHER_VARIANT: u64 = 4;
 
 /// An open job whose batch has ended.
 #[derive(Debug, PartialEq, Eq)]

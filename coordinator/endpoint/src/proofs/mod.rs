@@ -43,7 +43,7 @@ pub use continued::{ContinueError, ContinuedProof};
 pub(crate) use demand::Ask;
 pub(crate) use forget::{begin_erasure, finish_erasures};
 pub(crate) use import::{Outcome, import, import_promises};
-pub(crate) use promises::promise;
+pub(crate) use promises::{EITHER_VARIANT, promise};
 pub(crate) use record::{ERASED, Record, Variant};
 pub(crate) use shares::QueueShares;
 pub use status::retry_failed;

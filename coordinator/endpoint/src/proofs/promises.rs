@@ -10,6 +10,9 @@ use obelysk_protocol::transcript::Digest;
 pub(super) const PROMISES_OF_ANSWER: &str = "(SELECT CAST(COALESCE(SUM(1 << CAST(q.variant AS INTEGER)), 0) AS BIGINT) \
     FROM promises q WHERE q.id = a.id)";
 
+/// The `variant` of a promise that either an own or a continued proof keeps.
+pub(crate) const EITHER_VARIANT: u64 = Variant::ALL.len() as u64;
+
 /// A set of one answer's promises, with a bit for each value of the column `variant`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Promises(pub(super) u64);
@@ -17,7 +20,7 @@ pub(crate) struct Promises(pub(super) u64);
 impl Promises {
     /// Its own or its continued proof, whichever costs less. The queue may change its choice while the
     /// answer waits.
-    pub(super) const ANY: Self = Self(1 << Variant::ALL.len());
+    pub(super) const ANY: Self = Self(1 << EITHER_VARIANT);
 
     pub(super) const fn of(variant: Variant) -> Self {
         Self(1 << variant.number())

@@ -1,6 +1,6 @@
 //! Reads the state of answers' proofs from the database, and writes the table `proofs`.
 
-use super::promises::{PROMISES_OF_ANSWER, Promises};
+use super::promises::{EITHER_VARIANT, PROMISES_OF_ANSWER, Promises};
 use super::record::{ERASED, Record, State, StoredProof, Variant};
 use super::{Inner, Proofs};
 use crate::database::{DatabaseError, Parameter, Row, Session, parameters};
@@ -110,7 +110,7 @@ pub(super) fn cancel_erased(session: &mut Session, ids: &[String]) -> Result<(),
     let parameters = [Parameter::column(ids)?, ERASED.into()];
     let refuse_promised = format!(
         "INSERT INTO proofs (id, variant, model, tokens, state, reason) \
-         SELECT DISTINCT id, CASE WHEN variant = 4 THEN 0 ELSE variant END, model, tokens, 'refused', $2 \
+         SELECT DISTINCT id, CASE WHEN variant = {EITHER_VARIANT} THEN 0 ELSE variant END, model, tokens, 'refused', $2 \
          FROM promises WHERE id IN {IDS} \
          ON CONFLICT (id, variant) DO UPDATE SET state = 'refused', reason = $2 WHERE proofs.state <> 'proved'"
     );
