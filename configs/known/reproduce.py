@@ -8,7 +8,7 @@ import sys
 import tempfile
 import zipfile
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -73,11 +73,12 @@ class Shipped:
         IDS.write_text(json.dumps([asdict(other) for other in self.entries], indent=2) + "\n")
 
 
-def run(program: str, home: Path, arguments: list[str], group: str = "model") -> dict[str, Any]:
-    """Return the JSON of a command in a group, or raise `RuntimeError`."""
+def run(program: str, home: Path, arguments: list[str], group: str = "model", threads: int = 0) -> dict[str, Any]:
+    """Return the JSON of a command in a group, or raise `RuntimeError`. By default it has a thread for each core."""
     command = [program, "--home", str(home), "--json", group, *arguments]
     # In the home folder, no local path can shadow a preset's name.
-    result = subprocess.run(command, cwd=home, capture_output=True, text=True, check=False)
+    environment = os.environ | {"RAYON_NUM_THREADS": str(threads)}
+    result = subprocess.run(command, cwd=home, env=environment, capture_output=True, text=True, check=False)
     if result.returncode != 0:
         raise RuntimeError((result.stderr or result.stdout).strip())
     output: dict[str, Any] = json.loads(result.stdout)
@@ -105,25 +106,35 @@ def reproduce(program: str, home: Path, shipped: Shipped, preset: str, releases:
         arguments = [fetched["folder"]]
     passed = True
     for release in releases:
+        register = ["register", *arguments, "--name", preset, "--replace", *recipes(preset)[release]]
         try:
-            model = run(program, home, ["register", *arguments, "--name", preset, "--replace", *recipes(preset)[release]])
+            model = run(program, home, register)
         except RuntimeError as error:
             print(f"{'FAILED' if release in expected else 'left out'} {preset} {release}: {error}")
             passed &= release not in expected
             continue
         entry = Entry(preset, release, source, model["model_id"])
         files = shipped.encode(entry, Path(model["folder"]))
-        if release not in expected:
+        if release not in expected and register_again(program, home, shipped, entry, register) == files:
             shipped.add(entry, files)
             outcome = "added"
-        elif entry == expected[release] and files.items() <= shipped.files.items():
+        elif entry == expected.get(release) and files.items() <= shipped.files.items():
             outcome = "reproduced"
         else:
-            outcome, passed = "FAILED", False
+            print("FAILED", preset, release, entry.model_id, "differs from the other registration", flush=True)
+            passed = False
+            continue
         print(outcome, preset, release, entry.model_id, flush=True)
         passed &= reproduce_list(program, home, shipped, entry)
         passed &= reproduce_conversion(program, home, shipped, entry)
     return passed
+
+
+def register_again(program: str, home: Path, shipped: Shipped, entry: Entry, register: list[str]) -> dict[str, bytes]:
+    """Return the archive's files of a second registration, which has another number of threads and no cache."""
+    with tempfile.TemporaryDirectory(dir=home) as other:
+        model = run(program, Path(other), register, threads=(os.cpu_count() or 1) + 1)
+        return shipped.encode(replace(entry, model_id=model["model_id"]), Path(model["folder"]))
 
 
 def reproduce_conversion(program: str, home: Path, shipped: Shipped, original: Entry) -> bool:
@@ -176,7 +187,7 @@ def main() -> int:
     parser.add_argument("program", type=os.path.abspath, help="the path of the obelysk binary")
     parser.add_argument("presets", nargs="*", help="default: the shipped ones, and with --add all small ones")
     parser.add_argument("--release", action="append", choices=POCKET_RECIPES, help="only this release; can be repeated")
-    parser.add_argument("--add", action="store_true", help="also register and store the ids that are missing")
+    parser.add_argument("--add", action="store_true", help="also store the missing ids, if two registrations agree")
     parser.add_argument("--avx2", action="store_true", help="hide AVX-512; needs cc, and cpuid_fault in /proc/cpuinfo")
     parser.add_argument("--lists", action="store_true", help="also derive the shipped key lists, and with --add new ones")
     args = parser.parse_args()
@@ -199,6 +210,8 @@ def main() -> int:
                     passed &= reproduce(args.program, Path(home), shipped, preset, releases)
             elif args.presets:
                 parser.error(f"no such id of {preset} is shipped: pass --add")
+        # Only a preset that nobody named may be left out.
+        passed &= set(args.presets) <= {entry.preset for entry in shipped.entries}
     return int(not passed)
 
 

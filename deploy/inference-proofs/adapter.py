@@ -12,21 +12,19 @@ Environment:
 
 Set by the image:
   OBELYSK_SYSTEM               the entry's name in the benchmark [default: obelysk]
-  OBELYSK_DEVICE               where to register and prove, as for `obelysk prove --device` [default: cpu]
-  OBELYSK_WEIGHTS              `public` or `hidden` [default: public]
+  OBELYSK_WORKLOAD             the workload that it runs [default: l1-gpt2-p512-o512]
+  OBELYSK_DEVICE               `cuda:N` or `cpu` [default: cuda:0]
   OBELYSK_SECURITY             the security level, in bits [default: 100]
   OBELYSK_COMMIT               the commit that the binary was built from
   IPROOFS_ADAPTER_COMMIT       the commit of this file in the benchmark's repository
   IPROOFS_ADAPTER_DIRTY        `false` if this file is unchanged from that commit
 """
 
-import hashlib
 import json
 import os
 import re
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -38,8 +36,8 @@ import weights
 Document = dict[str, Any]
 
 CONTRACT: Final = "adapter/1"
-WORKLOADS: Final = ["l1-gpt2-p512-o512", "l1-l31-8b-p512-o512"]
-# The benchmark's only profile for provers. Its GPU is charged even if the entry proves on the CPU.
+DEFAULT_WORKLOAD: Final = "l1-gpt2-p512-o512"
+# The benchmark's machine with one H200.
 PROFILE: Final = "prover-h200-hosted"
 # The security levels on offer, in bits. The first is the default of `obelysk model register`.
 SECURITY_LEVELS: Final = (100, 110, 128)
@@ -47,12 +45,13 @@ SECURITY_LEVELS: Final = (100, 110, 128)
 ROOTS: Final = {"io": "IPROOFS_IO", "models": "IPROOFS_MODELS"}
 # The data folder of obelysk. It is not named `home`, because the benchmark redacts paths that look like a user's.
 DATA: Final = "/io/state/obelysk"
-# Name of the registered model, and the file that lists the digests of its source files.
+# Name of the registered model.
 MODEL: Final = "committed"
-SOURCES: Final = "sources.json"
 REGISTRATION: Final = "registered.obr"
-# With hidden weights, every proof rewrites these files, so they cannot be among the benchmark's read-only prover files.
-COUNTER_FILES: Final = ("proofs.count", "proofs.lock")
+# The folder for files that hold requests and replies.
+SCRATCH: Final = "/io/requests"
+# The verifier has no tokenizer and no end tokens, because the benchmark compares token ids and fixes the length of a reply.
+ALLOWED_WARNINGS: Final = "unchecked_end,unchecked_files"
 # The benchmark allows proofs in several parts; ours have one.
 PART: Final = "proof.obk"
 # Verdict for each exit code of `obelysk verify`. Any other code is a failure.
@@ -72,40 +71,26 @@ def fail(reason: str) -> NoReturn:
 class Configuration:
     """How an entry registers and proves."""
 
-    hidden: bool = False
     security: int = SECURITY_LEVELS[0]
-    device: str = "cpu"
+    device: str = "cuda:0"
 
     @classmethod
     def from_environment(cls) -> "Configuration":
-        """Reads the configuration that the image set. Exits on an unknown value, which would misreport the entry."""
-        visibility = os.environ.get("OBELYSK_WEIGHTS", "public")
-        if visibility not in ("public", "hidden"):
-            fail(f"OBELYSK_WEIGHTS is `{visibility}`; expected `public` or `hidden`")
+        """Reads the configuration that the image set. Exits on an unknown level, which would misreport the entry."""
         levels = [str(level) for level in SECURITY_LEVELS]
         security = os.environ.get("OBELYSK_SECURITY", levels[0])
         if security not in levels:
             fail(f"OBELYSK_SECURITY is `{security}`; expected one of {', '.join(levels)}")
-        return cls(hidden=visibility == "hidden", security=int(security), device=os.environ.get("OBELYSK_DEVICE") or "cpu")
+        return cls(security=int(security), device=os.environ.get("OBELYSK_DEVICE") or cls.device)
 
-    def environment(self) -> dict[str, str]:
-        """Returns the variables that select this configuration."""
-        visibility = "hidden" if self.hidden else "public"
-        return {"OBELYSK_WEIGHTS": visibility, "OBELYSK_SECURITY": str(self.security), "OBELYSK_DEVICE": self.device}
-
-    @property
-    def mode(self) -> int:
-        """The proof mode with the smallest proofs."""
-        return 2
+    def device_options(self) -> list[str]:
+        """Returns the options that select the device. A fallback to the CPU would be timed as the GPU's work, so it is off."""
+        return ["--device", self.device, *([] if self.device == "cpu" else ["--gpu-only"])]
 
     def register_options(self) -> list[str]:
         """Returns the options of `obelysk model register`."""
         level = [] if self.security == SECURITY_LEVELS[0] else ["--security", str(self.security)]
-        return [*(["--hidden"] if self.hidden else []), "--for", "small-proofs", *level, "--device", self.device]
-
-    def prove_options(self) -> list[str]:
-        """Returns the options of `obelysk prove`."""
-        return ["--mode", str(self.mode), "--device", self.device]
+        return [*level, *self.device_options()]
 
 
 def local_path(path: str) -> Path:
@@ -114,7 +99,7 @@ def local_path(path: str) -> Path:
     root = pure.parts[1] if pure.is_absolute() and len(pure.parts) > 1 else ""
     if root not in ROOTS or ".." in pure.parts:
         fail(f"{path} is not below /io or /models")
-    return Path(os.environ.get(ROOTS[root], f"/{root}")).joinpath(*pure.parts[2:])
+    return Path(os.environ.get(ROOTS[root], f"/{root}")).absolute().joinpath(*pure.parts[2:])
 
 
 def job_path(path: Path) -> str:
@@ -123,19 +108,39 @@ def job_path(path: Path) -> str:
 
 
 def call(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    """Runs obelysk, and logs the command line as the contract requires."""
+    """Runs obelysk, and stores its command line and its whole output as the contract requires."""
     program = os.environ.get("OBELYSK", "obelysk")
-    command = [program, "--home", str(local_path(DATA)), *map(str, arguments)]
+    command = [program, "--home", local_path(DATA), *arguments]
+    io, log = local_path("/io"), local_path("/io/commands.jsonl")
     started = time.monotonic_ns()
     try:
-        ran = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+        ran = subprocess.run(command, cwd=io, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     except OSError as error:
         fail(f"cannot run {program}: {error}")
-    line = {"argv": command, "cwd": str(Path.cwd()), "started_mono_ns": started, "exit_code": ran.returncode}
-    with local_path("/io/commands.jsonl").open("a", encoding="utf-8") as log:
-        log.write(json.dumps(line) + "\n")
-    sys.stderr.write(ran.stderr)
+    subcommand = sys.argv[1]
+    raw = f"{subcommand}-{len(log.read_bytes().splitlines()) if log.exists() else 0:03}-obelysk"
+    (io / "raw").mkdir(exist_ok=True)
+    (io / "raw" / f"{raw}.out").write_text(ran.stdout, encoding="utf-8")
+    (io / "raw" / f"{raw}.err").write_text(ran.stderr, encoding="utf-8")
+    line = {
+        "argv": [str(argument) for argument in command],
+        "cwd": str(io),
+        "started_mono_ns": started,
+        "exit_code": ran.returncode,
+        "raw": raw,
+        "env": {},
+        "inputs": {},
+        "request_args": [at for at, argument in enumerate(command) if belongs_to_request(argument)],
+    }
+    with log.open("a", encoding="utf-8") as file:
+        file.write(json.dumps(line) + "\n")
     return ran
+
+
+def belongs_to_request(argument: str | Path) -> bool:
+    """Returns whether an argument names a request's file. The benchmark leaves those out when it compares sessions."""
+    folders = (SCRATCH, "/io/proofs", "/io/proof")
+    return isinstance(argument, Path) and any(argument.is_relative_to(local_path(folder)) for folder in folders)
 
 
 def run_json(*arguments: str | Path) -> Document:
@@ -162,7 +167,7 @@ def info(_job: Document) -> Document:
         "system": os.environ.get("OBELYSK_SYSTEM", "obelysk"),
         "upstream_commit": commit,
         "image_inputs": json.loads(INPUTS.read_text(encoding="utf-8"))["inputs"] if INPUTS.is_file() else [],
-        "workloads": WORKLOADS,
+        "workloads": [os.environ.get("OBELYSK_WORKLOAD", DEFAULT_WORKLOAD)],
         "profile": PROFILE,
         "contract_versions": [CONTRACT],
         "optional_subcommands": ["perturb"],
@@ -180,28 +185,15 @@ def setup(_job: Document) -> Document:
     return {"ready": True, "log_files": []}
 
 
-def sources(folder: Path, pattern: str = "*") -> dict[str, str]:
-    """Returns the SHA-256 digest of each file of a model whose name matches the pattern."""
-    files = sorted(path for path in folder.rglob(pattern) if path.is_file())
-    found = {}
-    for path in files:
-        with path.open("rb") as file:
-            found[path.relative_to(folder).as_posix()] = hashlib.file_digest(file, "sha256").hexdigest()
-    return found
-
-
-def register(models: Path, name: str) -> tuple[str, Path]:
-    """Quantises and commits to the weights in a folder, and returns the model's id and folder."""
+def register(models: Path, name: str) -> Path:
+    """Quantises and commits to the weights in a folder, and returns the registered model's folder."""
     options = Configuration.from_environment().register_options()
-    result = run_json("model", "register", models, "--name", name, "--replace", *options)
-    folder = Path(result["folder"])
-    (folder / SOURCES).write_text(json.dumps(sources(models)), encoding="utf-8")
-    return result["model_id"], folder
+    return Path(run_json("model", "register", models, "--name", name, "--replace", *options)["folder"])
 
 
 def check_registration(shown: Document, configuration: Configuration) -> None:
     """Exits unless a registration, as `obelysk model show` describes it, has the properties that the entry claims."""
-    bits = shown["joint_security_bits" if configuration.mode == 2 else "security_bits"]
+    bits = shown["joint_security_bits"]
     if bits < configuration.security:
         fail(f"the registration has {bits:.1f} bits of security, but the entry claims {configuration.security}")
     if not shown["one_answer"]:
@@ -214,17 +206,12 @@ def commit(job: Document) -> Document:
     restored = job.get("setup_state")
     if restored is None:
         register(local_path(job["model_dir"]), MODEL)
-    elif configuration.hidden:
-        fail(
-            "hidden weights cannot use a restored setup: each session would count its proofs separately, and together they "
-            "could leak the weights. Let every session run its own `commit`"
-        )
     shown = run_json("model", "show", MODEL, "--tokens", str(job["shape"]["context_window"]))
     model_id, folder = shown["model_id"], Path(shown["folder"])
     if restored is not None and model_id != restored["commitment_id"]:
         fail(f"the state that was restored commits to {model_id}, not to {restored['commitment_id']}")
     check_registration(shown, configuration)
-    files = sorted(path for path in folder.iterdir() if path.is_file() and path.name not in COUNTER_FILES)
+    files = sorted(path for path in folder.iterdir() if path.is_file())
     registration = folder / REGISTRATION
     return {
         "commitment_id": model_id,
@@ -242,73 +229,71 @@ def find_file(files: Sequence[str], name: str) -> Path:
     return local_path(found[0])
 
 
-def check_proofs_left(model: Path, count: int) -> None:
-    """Exits unless hidden weights allow `count` more proofs. Renewing the registration would change the commitment."""
-    left = run_json("model", "show", model)["proofs_left"]
-    # An unusable counter gives no number, and `obelysk prove` then names the cause.
-    if left is not None and left < count:
-        fail(f"{count} requests are to be proved, but this registration of hidden weights has {left} proofs left")
+def write_lines(name: str, values: Sequence[object]) -> Path:
+    """Writes a file with one JSON value per line, and returns its path."""
+    path = local_path(SCRATCH) / name
+    path.parent.mkdir(exist_ok=True)
+    path.write_text("".join(f"{json.dumps(value)}\n" for value in values), encoding="utf-8")
+    return path
+
+
+def mark(name: str) -> None:
+    """Tells the benchmark that a phase starts or ends. It times the rename."""
+    temporary = local_path("/io/marks") / f".tmp-{name}"
+    temporary.parent.mkdir(exist_ok=True)
+    temporary.touch()
+    temporary.rename(temporary.with_name(name))
+
+
+def generate(model: Path, prompts: list[list[int]], tokens: int) -> list[list[int]]:
+    """Generates all replies in one batch. The benchmark ranks by the time of proving alone, so this is a phase of its own."""
+    batch, replies = write_lines("prompts.jsonl", prompts), local_path(SCRATCH) / "replies.jsonl"
+    options = ["--ignore-eos", "--max-tokens", str(tokens), *Configuration.from_environment().device_options()]
+    mark("generation.start")
+    run_json("generate", "--model", model, "--batch", batch, *options, "--ids-out", replies)
+    mark("generation.end")
+    return [json.loads(line) for line in replies.read_text(encoding="utf-8").splitlines()]
 
 
 def prove(job: Document) -> Document:
-    """Completes and proves each request separately, publishing each proof as soon as it is finished."""
+    """Generates the replies, and then proves each separately, releasing each proof as soon as it is finished."""
     lines = local_path(job["prompts_file"]).read_text(encoding="utf-8").splitlines()
-    requests: list[list[int]] = [json.loads(line) for line in lines if line.strip()]
+    prompts: list[list[int]] = [json.loads(line) for line in lines if line.strip()]
     count = job["batch_size"] * job["batches"]
-    if len(requests) < count:
-        fail(f"{count} requests are to be proved, {job['prompts_file']} has {len(requests)}")
-    model, warnings = find_file(job["prover_files"], REGISTRATION).parent, []
-    models = local_path(job["model_dir"])
-    if json.loads((model / SOURCES).read_text(encoding="utf-8")) != sources(models):
-        # Always prove the weights in /models. The verifier decides whether they match the commitment.
-        model_id, model = register(models, "other")
-        warnings.append(f"the weights are not those of the commitment: proofs are of model {model_id}")
-    if Configuration.from_environment().hidden:
-        check_proofs_left(model, count)
-    phases: dict[str, float] = {}
-    proofs = [prove_one(at, request, model, job["shape"]["output_tokens"], phases) for at, request in enumerate(requests[:count])]
-    return {"proofs": proofs, "warnings": warnings, "phases": [{"name": name, "seconds": s} for name, s in phases.items()]}
+    if len(prompts) < count:
+        fail(f"{count} requests are to be proved, {job['prompts_file']} has {len(prompts)}")
+    if job["control"]:
+        # A control puts other weights in /models. They are proved, and the verifier decides whether they match the commitment.
+        model = register(local_path(job["model_dir"]), "control")
+    else:
+        model = find_file(job["prover_files"], REGISTRATION).parent
+    replies = generate(model, prompts[:count], job["shape"]["output_tokens"])
+    return {"proofs": [prove_one(at, model, prompts[at], reply) for at, reply in enumerate(replies)]}
 
 
-def prove_one(at: int, request: list[int], model: Path, tokens: int, phases: dict[str, float]) -> Document:
-    """Proves one request in a temporary folder, which is renamed once the proof is complete."""
+def prove_one(at: int, model: Path, prompt: list[int], reply: list[int]) -> Document:
+    """Proves one reply in a temporary folder, which is renamed once the proof is complete."""
     proof_id = f"req-{at}"
     folder = local_path("/io/proofs") / f".tmp-{proof_id}"
     folder.mkdir(parents=True)
-    with tempfile.TemporaryDirectory() as scratch:
-        prompt = write_ids(scratch, "prompt", request)
-        choice = ["--ignore-eos", "--max-tokens", str(tokens), *Configuration.from_environment().prove_options()]
-        result = run_json("prove", "--model", model, "--batch", prompt, *choice, "--out", folder / PART)
+    request = write_lines(f"{proof_id}.jsonl", [{"ids": prompt, "completion_ids": reply}])
+    options = Configuration.from_environment().device_options()
+    run_json("prove", "--model", model, "--batch", request, *options, "--out", folder / PART)
     # Only its owner can read a new proof, and the benchmark may collect it as another user.
     (folder / PART).chmod(0o644)
-    for phase in result["phases"]:
-        name = re.sub("[^a-z0-9_]", "_", phase["name"].lower())
-        phases[name] = phases.get(name, 0.0) + phase["seconds"]
     folder.rename(folder.with_name(proof_id))
-    reply = result["ids"][result["sequences"][0][0] :]
     return {"proof_id": proof_id, "request_index": at, "parts": [PART], "claimed_output": reply}
-
-
-def write_ids(folder: str, name: str, ids: list[int]) -> Path:
-    """Writes token ids to a file in the format that obelysk reads."""
-    path = Path(folder) / name
-    path.write_text(json.dumps(ids) + "\n", encoding="utf-8")
-    return path
 
 
 def verify(job: Document) -> Document:
     """Verifies a proof against the job's commitment, request and output, using only the registration."""
     registration = find_file(job["verifier_files"], REGISTRATION)
     started = time.monotonic()
-    with tempfile.TemporaryDirectory() as scratch:
-        expectations: list[str | Path] = ["--model-id", job["commitment_id"]]
-        expectations += ["--prompt-ids", write_ids(scratch, "request", job["request"])]
-        expectations += ["--completion-ids", write_ids(scratch, "output", job["claimed_output"])]
-        # The benchmark fixes the length of an output, and the commitment that the registration must have.
-        expectations += ["--allow", "early_cutoff,unchecked_end,unchecked_files,unchecked_weights"]
-        ran = call("verify", local_path(job["proof_dir"]) / PART, "--model", registration, *expectations)
-    # The benchmark stores this output, and with it each proof's bits of security.
-    sys.stdout.write(ran.stdout)
+    expectations: list[str | Path] = ["--model-id", job["commitment_id"]]
+    expectations += ["--prompt-ids", write_lines("prompt.jsonl", [job["request"]])]
+    expectations += ["--completion-ids", write_lines("reply.jsonl", [job["claimed_output"]])]
+    expectations += ["--max-tokens", str(job["shape"]["output_tokens"]), "--allow", ALLOWED_WARNINGS]
+    ran = call("verify", local_path(job["proof_dir"]) / PART, "--model", registration, *expectations)
     if ran.returncode not in VERDICTS:
         fail(f"`obelysk verify` ended with {ran.returncode}, which is no verdict: {last_line(ran)}")
     return {
@@ -320,28 +305,15 @@ def verify(job: Document) -> Document:
     }
 
 
-def quantised_digest(models: Path) -> str:
-    """Quantises a model, and returns a SHA-256 digest of its integer weights."""
-    # The container's /tmp is too small for a model.
-    with tempfile.TemporaryDirectory(dir=local_path("/io")) as scratch:
-        folder = Path(scratch) / "quantised"
-        run_json("model", "quantise", models, "--out", folder)
-        return hashlib.sha256(json.dumps(sources(folder, "segment-*.bin")).encode()).hexdigest()
-
-
 def perturb(job: Document) -> Document:
-    """Copies the model and changes one weight by one quantisation step."""
-    source, copy = local_path(job["model_dir"]), local_path(job["out_dir"])
-    change = weights.perturb(source, copy)
-    if Configuration.from_environment().hidden:
-        # Any two hidden registrations have different ids, so only the integer weights show that the change survived.
-        tool = "SHA-256 of the segment files that `obelysk model quantise` writes"
-        digest, other = (quantised_digest(folder) for folder in (source, copy))
-    else:
-        tool = None
-        digest, other = (sources(folder, change.file)[change.file] for folder in (source, copy))
-    record = {"tensor": change.tensor, "index": change.at, "old": change.old, "new": change.new, "unit": weights.UNIT}
-    return {"perturbation": record | {"digest_w": f"sha256:{digest}", "digest_w_prime": f"sha256:{other}", "digest_tool": tool}}
+    """Quantises the model as `commit` does, and changes one integer weight. `commit` accepts the result in place of floats."""
+    copy = local_path(job["out_dir"])
+    run_json("model", "quantise", local_path(job["model_dir"]), "--out", copy)
+    record = weights.perturb(copy)
+    # The benchmark may read the copy as another user.
+    for path in [copy, *copy.rglob("*")]:
+        path.chmod(0o755 if path.is_dir() else 0o644)
+    return {"perturbation": record}
 
 
 SUBCOMMANDS: Final[dict[str, Callable[[Document], Document]]] = {

@@ -1,4 +1,4 @@
-"""Builds the benchmark's three descriptions of an entry: system.yaml, claim.yaml and properties.yaml.
+"""Builds the benchmark's descriptions of an entry: system.yaml, claim.yaml and properties.yaml.
 
 The benchmark accepts only what our documents state at the pinned commit. So every claim here is a quotation, which is looked
 up in its document, and building fails if a document no longer has it.
@@ -9,16 +9,19 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypedDict
 
-from adapter import CONTRACT, PROFILE, SECURITY_LEVELS, WORKLOADS, Configuration
+from adapter import CONTRACT, DEFAULT_WORKLOAD, PROFILE, SECURITY_LEVELS, Configuration
 
 Document = dict[str, Any]
 
 ROOT: Final = Path(__file__).resolve().parent.parent.parent
 # The benchmark's workflow pushes each image here, under the entry's name.
-IMAGE_REGISTRY: Final = "ghcr.io/ai-verification-observatory"
+IMAGE_REGISTRY: Final = "ghcr.io/openlabaiverification"
+# The workload of each model that an entry can run, by the benchmark's name for the model.
+WORKLOADS: Final = {"gpt-2": DEFAULT_WORKLOAD, "llama-3.1-8b": "l1-l31-8b-p512-o512"}
 # Options with which a proof would state less than "this is the committed model's greedy reply to this prompt".
 FORBIDDEN_FLAGS: Final = [
     "--accept-low-fidelity",
+    "--allow-wraparound",
     "--format",
     "--hide",
     "--sampled",
@@ -28,11 +31,9 @@ FORBIDDEN_FLAGS: Final = [
     "--top-k",
     "--top-p",
 ]
-# Limit of `commit` and of `prove`: several times the estimate for Llama 3.1 8B on the profile's 15 CPUs.
-TIMEOUT_S: Final = 5400
 
 SOUNDNESS: Final = "docs/specification/soundness.md"
-ZERO_KNOWLEDGE: Final = "docs/specification/zero-knowledge.md"
+QUANTISATION: Final = "docs/specification/quantisation.md"
 HIDDEN: Final = "docs/guides/hidden.md"
 MANUAL: Final = "deploy/inference-proofs/README.md"
 
@@ -78,16 +79,9 @@ PASSAGES: Final = {
     "no weights": ("docs/guides/concepts.md", "From the proof and the registration alone, the verifier returns a *verdict*"),
     "no audit": ("README.md", "The protocol and the code have had no external security audit."),
     "leaks": (HIDDEN, "An ordinary proof leaks information about the weights."),
-    "hides": (HIDDEN, "With `--hidden`, proofs are zero-knowledge."),
-    "visible": (
-        HIDDEN,
-        "A verifier learns the texts, the model's dimensions and about ten scale factors per layer, but no weight, bias or "
-        "activation.",
-    ),
-    "rollback": (HIDDEN, "**a rollback to a machine or volume snapshot goes unnoticed**, and the extra proofs can leak weights."),
-    "fitted": (ZERO_KNOWLEDGE, "about ten small numbers per layer, fitted to its weights"),
-    "theorem": (ZERO_KNOWLEDGE, "produces roots, proofs and links that a reader cannot distinguish from real ones"),
-    "hiding tests": (ZERO_KNOWLEDGE, "Each attack has a control: it succeeds without the protection, or the honest case passes."),
+    "weights": (QUANTISATION, "`w = w_0 + 2^8·w_1`, two int8 digits, |w| ≤ 32,639, with one scale per matrix."),
+    "integers": (SOUNDNESS, '"Run" and "gives" refer to the integer function of'),
+    "bits": (MANUAL, "An entry's weights are 16-bit integers."),
 }
 
 
@@ -115,6 +109,7 @@ class Entry:
     """One row of the benchmark: a configuration, and the pins of what it is built from."""
 
     name: str
+    model: str
     configuration: Configuration
     maintainer: Maintainer
     repository: str
@@ -125,6 +120,16 @@ class Entry:
     base_digest: str
     # Unknown until the benchmark has built the image.
     image_digest: str | None
+
+    @property
+    def workload(self) -> str:
+        """The benchmark's name for the model and the size of a request."""
+        return WORKLOADS[self.model]
+
+    @property
+    def image(self) -> str:
+        """The image's full reference."""
+        return f"{IMAGE_REGISTRY}/{self.name}@{self.image_digest}"
 
     def quote(self, passage: str) -> Quote:
         """Finds one of PASSAGES in its document."""
@@ -148,17 +153,17 @@ class Entry:
 
     def header(self, schema: str) -> Document:
         """Returns the fields with which claim.yaml and properties.yaml begin."""
-        visibility = "hidden" if self.configuration.hidden else "public"
         return {
             "schema": schema,
             "system": self.name,
-            "configuration": f"{visibility}-weights-{self.configuration.security}-bits",
+            "configuration": f"public-weights-{self.configuration.security}-bits",
             "upstream": {"repo": self.repository, "commit": self.commit},
         }
 
 
 def system(entry: Entry) -> Document:
     """Returns system.yaml, which tells the benchmark how to run the entry."""
+    image = {"repository": f"{IMAGE_REGISTRY}/{entry.name}", "digest": entry.image_digest}
     return {
         "schema": "system/1",
         "name": entry.name,
@@ -166,33 +171,23 @@ def system(entry: Entry) -> Document:
         "contract": CONTRACT,
         "upstream": {"repo": entry.repository, "url": f"https://github.com/{entry.repository}", "commit": entry.commit},
         "maintainers": [{"handle": entry.maintainer.handle, "organisation": entry.maintainer.organisation}],
-        "image": {"repository": f"{IMAGE_REGISTRY}/{entry.name}", "digest": entry.image_digest},
-        "workloads": WORKLOADS,
+        "image": image,
+        "base": image,
+        "workloads": [entry.workload],
         "profile": PROFILE,
-        "deterministic_proofs": not entry.configuration.hidden,
+        "deterministic_proofs": True,
         "incremental_proofs": True,
-        "proofs": {
-            "granularity": "request",
-            "tokens_covered": "prompt_plus_output",
-            "steady_boundary": "first_proof",
-            "steady_approximate": False,
-            "verify_reads": "all",
-        },
+        "proofs": {"granularity": "request", "tokens_covered": "prompt_plus_output", "verify_reads": "all"},
         "forbidden_flags": FORBIDDEN_FLAGS,
-        "timeouts_s": {"commit": TIMEOUT_S, "prove": TIMEOUT_S},
     }
 
 
 def claim(entry: Entry) -> Document:
     """Returns claim.yaml, which says what an accepted proof means."""
-    hidden = entry.configuration.hidden
     level = f"{entry.configuration.security} bits"
-    assumptions = ["random oracle", "registrar", "no audit", *(["rollback"] if hidden else [])]
+    assumptions = ["random oracle", "registrar", "no audit"]
     residual = ["float model", "prefix"]
-    if hidden:
-        hiding = {"hidden": entry.text("hides"), "not_hidden": entry.text("visible"), "status": "proved_and_tested"}
-    else:
-        hiding = {"hidden": "Nothing.", "not_hidden": entry.text("leaks"), "status": "neither"}
+    precision = entry.quote("bits")
     sources = {
         "relation": "statement",
         "security.notion": "normative",
@@ -200,7 +195,7 @@ def claim(entry: Entry) -> Document:
         "security.level.argument": "bound",
         "security.model": "random oracle",
         "security.setup": "setup",
-        "zero_knowledge": "theorem" if hidden else "leaks",
+        "zero_knowledge": "leaks",
         "assumptions": assumptions[0],
         **{f"assumptions.{at}": passage for at, passage in enumerate(assumptions) if at},
         "coverage": "statement",
@@ -220,7 +215,7 @@ def claim(entry: Entry) -> Document:
             "model": {"assumption": f"Blake2s-256 {entry.text('random oracle', 'no conjecture')}", "adversary": "not_stated"},
             "setup": "transparent",
         },
-        "zero_knowledge": {"claimed": hidden, **hiding},
+        "zero_knowledge": {"claimed": False, "hidden": "Nothing.", "not_hidden": entry.text("leaks"), "status": "neither"},
         "assumptions": [f"Blake2s-256 {entry.text(assumptions[0])}", *map(entry.text, assumptions[1:])],
         "coverage": {
             "phase": "both",
@@ -231,6 +226,7 @@ def claim(entry: Entry) -> Document:
         },
         "binding": {"statement": entry.text("registration")},
         "residual": [f"A proof does not state: {entry.text(passage)}" for passage in residual],
+        "precision": {"bits": 16, "scope": "part", "quote": precision["text"], "source": precision["url"]},
         "availability": "research",
         "sources": {field: entry.quote(passage)["url"] for field, passage in sources.items()},
         "reviewed_by": [],
@@ -244,6 +240,7 @@ def bound(entry: Entry) -> Document:
         "stated": entry.fact(True, "bound", "entry's bound"),
         "expression": entry.fact(f"Q·2^-{bits}", "entry's bound", f"{bits} bits"),
         "terms": [bits],
+        "q_powers": [1],
         "basis": entry.fact("proved", "bound", "no conjecture", note="The proof is on paper, in the random-oracle model."),
         "unit": entry.fact("proof", "entry's bound"),
         "batch": entry.fact("not_said"),
@@ -261,7 +258,6 @@ def formal(entry: Entry) -> Document:
         "verifier_run": entry.fact("not_stated"),
         "prover_run": entry.fact("not_stated"),
     }
-    hiding = {"protocol": entry.fact("paper", "theorem"), "prover_run": entry.fact("tested", "hiding tests")}
     limits = "Only that the circuits' gadgets have one witness, on tiny models. Nothing of the proof system is machine-checked."
     return {
         "reach": entry.fact("part", "smt", "smt limits", note=limits),
@@ -274,7 +270,7 @@ def formal(entry: Entry) -> Document:
         "input_code_unverified": entry.fact(None),
         "scope_card": {
             "soundness": silent | {"protocol": entry.fact("paper", "bound"), "verifier_run": entry.fact("tested", "forging")},
-            "zero_knowledge": silent | hiding if entry.configuration.hidden else silent,
+            "zero_knowledge": silent,
             "completeness": silent,
         },
     }
@@ -282,21 +278,13 @@ def formal(entry: Entry) -> Document:
 
 def hiding(entry: Entry) -> Document:
     """Returns the facts about what proofs reveal of the weights."""
-    common = {"verifier_gets_weights": entry.fact(False, "no weights")}
-    if not entry.configuration.hidden:
-        unproved = {"proof": entry.fact("none"), "programs": entry.fact("not_stated"), "visible_listed": entry.fact(False)}
-        return {"stated": entry.fact(False, "leaks"), **common, **unproved, "visible": []}
     return {
-        "stated": entry.fact(True, "hides"),
-        **common,
-        "proof": entry.fact("protocol", "theorem"),
-        "programs": entry.fact("stated", "hides"),
-        "visible_listed": entry.fact(True, "visible"),
-        "visible": [
-            {"item": "The prompt and the reply.", "tag": "statement_io", "quotes": [entry.quote("visible")]},
-            {"item": "The model's dimensions.", "tag": "shape", "quotes": [entry.quote("visible")]},
-            {"item": "About ten scale factors per layer.", "tag": "fitted_to_weights", "quotes": [entry.quote("fitted")]},
-        ],
+        "stated": entry.fact(False, "leaks"),
+        "verifier_gets_weights": entry.fact(False, "no weights"),
+        "proof": entry.fact("none"),
+        "programs": entry.fact("not_stated"),
+        "visible_listed": entry.fact(False),
+        "visible": [],
     }
 
 
@@ -305,10 +293,22 @@ def properties(entry: Entry) -> Document:
     trust = {"rests_on": entry.fact("transparent", "setup"), "publicly_checkable": entry.fact(True, "public check")}
     return entry.header("properties/2") | {
         "read": entry.date,
+        "level_statement": {"sources_read": [SOUNDNESS], "accept_is_model_reply": entry.fact(True, "statement", "bound")},
+        "number_format": {"weights": entry.fact("integer", "weights"), "activations": entry.fact("integer", "integers")},
+        "verifier_inputs": {
+            "program": "obelysk verify",
+            "reply": "record",
+            "commit_record": ["binding.statement"],
+            "request": ["relation"],
+            "proof": "not stated",
+            "decoding": ["coverage.policy.detail"],
+            "unchecked": ["residual.0", "residual.1"],
+            "architecture": "not stated",
+        },
         "petals": {
             "unforgeable": {"sources_read": [SOUNDNESS, MANUAL], "bound": bound(entry)},
-            "machine_checked": {"sources_read": [SOUNDNESS, ZERO_KNOWLEDGE], "formal": formal(entry)},
-            "weights_hidden": {"sources_read": [HIDDEN, ZERO_KNOWLEDGE], "hiding": hiding(entry)},
+            "machine_checked": {"sources_read": [SOUNDNESS], "formal": formal(entry)},
+            "weights_hidden": {"sources_read": [HIDDEN], "hiding": hiding(entry)},
             "no_trusted_party": {"sources_read": [SOUNDNESS], "trust": trust},
         },
     }

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Writes an entry for the benchmark, pinned to this checkout's commit: the folder systems/NAME of its repository.
 
-The commit must be public on GitHub before the image is built. The three cards name the image by digest, so they are written
-only with --image-digest: run this again once the benchmark has built the image. Needs git and PyYAML.
+The commit must be public on GitHub before the image is built. The cards and the plan name the image by digest, so they are
+written only with --image-digest: run this again once the image is built. Needs git and PyYAML.
 """
 
 import argparse
@@ -20,16 +20,31 @@ from typing import Final
 import cards
 import yaml
 from adapter import SECURITY_LEVELS, Configuration
-from cards import ROOT, Document, Entry, EntryError, Maintainer
+from cards import ROOT, WORKLOADS, Document, Entry, EntryError, Maintainer
 
 HERE: Final = Path(__file__).resolve().parent
 TEMPLATE: Final = HERE / "template"
-# The adapter's files, by their names in an entry.
-PROGRAM: Final = {"entrypoint": "adapter.py", "inputs.py": "inputs.py", "weights.py": "weights.py"}
+# The adapter's files, by their names in an entry. The benchmark lints them, so our settings go along.
+PROGRAM: Final = {"entrypoint": "adapter.py", "inputs.py": "inputs.py", "weights.py": "weights.py", "ruff.toml": "../ruff.toml"}
 CARDS: Final = {"system.yaml": cards.system, "claim.yaml": cards.claim, "properties.yaml": cards.properties}
+# The files of the template that name the image.
+AFTER_BUILD: Final = ("plan.yaml", "Dockerfile.adapter")
 PLACEHOLDER: Final = re.compile(r"@([A-Z][A-Z_]+)@")
 RUST: Final[str] = tomllib.loads((ROOT / "rust-toolchain.toml").read_text(encoding="utf-8"))["toolchain"]["channel"]
 BASE_IMAGE: Final = f"docker.io/library/rust:{RUST}-slim-trixie"
+# An entry for checks, whose pins are placeholders.
+EXAMPLE: Final = Entry(
+    name="obelysk",
+    model="gpt-2",
+    configuration=Configuration(),
+    maintainer=Maintainer(handle="maintainer", organisation="owner"),
+    repository="owner/obelysk",
+    commit="0" * 40,
+    date="2026-01-01",
+    source_digest=f"sha256:{'1' * 64}",
+    base_digest=f"sha256:{'2' * 64}",
+    image_digest=f"sha256:{'3' * 64}",
+)
 
 
 def to_yaml(card: Document) -> str:
@@ -41,6 +56,8 @@ def to_yaml(card: Document) -> str:
 def render(entry: Entry) -> dict[str, str]:
     """Returns the text of each file of an entry, by its path."""
     configuration = entry.configuration
+    # The benchmark runs all entries' tests together, so their modules need different names.
+    test_prefix = f"test_{entry.name.replace('-', '_')}_"
     values = {
         "NAME": entry.name,
         "REPOSITORY": entry.repository,
@@ -49,20 +66,22 @@ def render(entry: Entry) -> dict[str, str]:
         "SOURCE_DIGEST": entry.source_digest,
         "BASE_DIGEST": entry.base_digest,
         "RUST": RUST,
-        "CONFIGURATION": " ".join(f"{name}={value}" for name, value in configuration.environment().items()),
+        "IMAGE": entry.image,
+        "MODEL": entry.model,
+        "WORKLOAD": entry.workload,
+        "SECURITY": str(configuration.security),
+        "TESTS": f"systems/{entry.name}/tests/{test_prefix}adapter.py",
         "REGISTER_OPTIONS": " ".join(configuration.register_options()),
-        "PROVE_OPTIONS": " ".join(configuration.prove_options()),
+        "DEVICE_OPTIONS": " ".join(configuration.device_options()),
     }
     files = {name: (HERE / source).read_text(encoding="utf-8") for name, source in PROGRAM.items()}
     for path in sorted(TEMPLATE.rglob("*")):
         if path.is_file() and "__pycache__" not in path.parts:
-            name = path.relative_to(TEMPLATE).as_posix()
-            # The benchmark runs all entries' tests together, so their modules need different names.
-            name = name.replace("test_", f"test_{entry.name.replace('-', '_')}_")
+            name = path.relative_to(TEMPLATE).as_posix().replace("test_", test_prefix)
             files[name] = PLACEHOLDER.sub(lambda found: values[found[1]], path.read_text(encoding="utf-8"))
-    if entry.image_digest is not None:
-        files |= {name: to_yaml(card(entry)) for name, card in CARDS.items()}
-    return files
+    if entry.image_digest is None:
+        return {name: text for name, text in files.items() if name not in AFTER_BUILD}
+    return files | {name: to_yaml(card(entry)) for name, card in CARDS.items()}
 
 
 def write(entry: Entry, systems: Path) -> Path:
@@ -75,7 +94,7 @@ def write(entry: Entry, systems: Path) -> Path:
             "options, or remove --image-digest and build the image again"
         )
     # Cards of an earlier run would describe another commit or configuration.
-    for name in CARDS:
+    for name in (*CARDS, *AFTER_BUILD):
         (folder / name).unlink(missing_ok=True)
     for name, text in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -100,7 +119,8 @@ def from_checkout(arguments: argparse.Namespace) -> Entry:
     archive = git("-c", "tar.umask=0002", "archive", "--format=tar", "HEAD")
     return Entry(
         name=arguments.name,
-        configuration=Configuration(hidden=arguments.hidden, security=arguments.security, device=arguments.device),
+        model=arguments.model,
+        configuration=Configuration(security=arguments.security),
         maintainer=Maintainer(handle=arguments.maintainer, organisation=arguments.repository.partition("/")[0]),
         repository=arguments.repository,
         commit=git("rev-parse", "HEAD").decode().strip(),
@@ -136,9 +156,8 @@ def main() -> None:
     parser.add_argument("--base-digest", type=digest, required=True, help=f"digest of the base image; {lookup}")
     parser.add_argument("--image-digest", type=digest, help="digest of the entry's image, as the benchmark's workflow prints it")
     parser.add_argument("--name", type=name, default="obelysk", help="the entry's name; each configuration needs its own")
-    parser.add_argument("--hidden", action="store_true", help="hide the weights")
+    parser.add_argument("--model", choices=WORKLOADS, default="gpt-2", help="the model to prove [default: gpt-2]")
     parser.add_argument("--security", type=int, choices=SECURITY_LEVELS, default=SECURITY_LEVELS[0], help="level in bits")
-    parser.add_argument("--device", choices=("cuda:0", "cpu"), default="cuda:0", help="where to prove [default: cuda:0]")
     arguments = parser.parse_args()
     try:
         folder = write(from_checkout(arguments), arguments.systems)
@@ -146,7 +165,7 @@ def main() -> None:
         sys.exit(f"entry: {error}")
     print(f"wrote {folder}")
     if arguments.image_digest is None:
-        print(f"Once the image is built, repeat this command with --image-digest to add {', '.join(CARDS)}.")
+        print(f"Once the image is built, repeat this command with --image-digest to add {', '.join([*CARDS, *AFTER_BUILD])}.")
 
 
 if __name__ == "__main__":

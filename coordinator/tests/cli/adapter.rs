@@ -1,12 +1,12 @@
-//! Tests the adapter for a public benchmark against a stand-in for that benchmark. The checks are
-//! in `deploy/inference-proofs/check.py`.
+//! Tests the adapter for a public benchmark with the real binary. The checks are in
+//! `deploy/inference-proofs/session.py`.
 
 use std::path::Path;
 use std::process::Command;
 
 #[test]
-#[ignore = "long: runs a benchmark"]
-fn the_adapter_passes_the_checks_of_its_benchmark() {
+#[ignore = "slow"]
+fn the_adapter_proves_a_reply_and_rejects_changes() {
     let python_succeeds = |code: &str| {
         Command::new("python3")
             .args(["-c", code])
@@ -18,14 +18,12 @@ fn the_adapter_passes_the_checks_of_its_benchmark() {
         return;
     }
     let check_script =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/inference-proofs/check.py");
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/inference-proofs/session.py");
     let mut command = Command::new("python3");
     command
         .arg("-B")
         .arg(check_script)
-        .args(["--sessions", "2"])
-        .env("OBELYSK", env!("CARGO_BIN_EXE_obelysk"))
-        .env_remove("OBELYSK_DEVICE");
+        .env("OBELYSK", env!("CARGO_BIN_EXE_obelysk"));
     let output = command.output().expect("runs");
     let stdout = String::from_utf8_lossy(&output.stdout);
     println!("{stdout}");
@@ -34,18 +32,5 @@ fn the_adapter_passes_the_checks_of_its_benchmark() {
         "{stdout}{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    // The script prints `held: NAME` for each check that passed.
-    for check in [
-        "run",
-        "model",
-        "prompt",
-        "reply",
-        "no weight file",
-        "fidelity",
-    ] {
-        assert!(
-            stdout.contains(&format!("held: {check}")),
-            "{check}: {stdout}"
-        );
-    }
+    assert!(stdout.contains("passed: changed reply"), "{stdout}");
 }
