@@ -19,7 +19,7 @@ mod ungrouped;
 pub use limits::largest_item_for_size;
 pub use limits::{CacheLimits, largest_item_of};
 
-use gpu_memory::{GroupWeights, MAX_RECENT_GROUPS};
+use gpu_memory::{GroupWeights, MAX_ESTIMATED_SIZES, MAX_RECENT_GROUPS};
 use group_cache::GroupCache;
 use limits::{EffectiveLimits, WitnessBudget};
 use links::RetainedState;
@@ -59,7 +59,7 @@ const PIECE_CACHE_BYTES: usize = 32 << 20;
 pub(crate) struct Caches<B: Backend> {
     /// The memory needed by a job's largest item, by model and number of tokens.
     item_bytes: BoundedCache<usize, (Digest, ProofSize)>,
-    /// The GPU memory needed by each layer group, under the same keys.
+    /// The GPU memory needed by each layer group, by model and number of proved rows.
     group_memory: BoundedCache<Vec<GroupMemory>, (Digest, usize)>,
     /// The groups that have run on a GPU, by model and index.
     recent_groups: BoundedCache<GroupWeights, (Digest, usize)>,
@@ -78,7 +78,7 @@ impl<B: Backend> Caches<B> {
     fn new(limits: &CacheLimits) -> Arc<Self> {
         Arc::new(Self {
             item_bytes: BoundedCache::new(MAX_ESTIMATES),
-            group_memory: BoundedCache::new(MAX_ESTIMATES),
+            group_memory: BoundedCache::new(MAX_ESTIMATED_SIZES),
             recent_groups: BoundedCache::new(MAX_RECENT_GROUPS),
             groups: GroupCache::new(),
             watcher: Once::new(),

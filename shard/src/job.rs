@@ -11,7 +11,6 @@
 mod boundary;
 mod circuits;
 mod committed;
-mod early_start;
 mod link;
 mod lists;
 mod memo;
@@ -24,7 +23,6 @@ mod weight_oracle;
 
 pub use crate::ungrouped::segment::{commit, open_claims, prove};
 pub use committed::{CachedSegment, Committed};
-pub(crate) use early_start::{EarlyStart, start_early};
 pub(crate) use link::JobInput;
 pub use link::LinkRun;
 pub(crate) use memo::WitnessMemo;
@@ -45,7 +43,6 @@ use crate::kernels::CommitKernels;
 use crate::kernels::layer::LayerKernels;
 use crate::kernels::proof::{ProofKernels, ResidentWeights, Weights};
 use crate::prover::aggregate::join::AggregateError;
-use crate::prover::blinder::Blinder;
 use crate::prover::commitment::{CommittedTree, CommittedValues, RegisteredOracle};
 use crate::prover::final_sumcheck::Grinder;
 use crate::prover::group_tree::{GroupTree, QueryPositions};
@@ -82,6 +79,7 @@ use obelysk_protocol::verifier::opening::OracleClaim;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::segment::ClaimsProof;
 use obelysk_protocol::verifier::span::{oracle_claims, segment_fork};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -186,7 +184,7 @@ pub struct LoadedModel<S: HashSuite, B: Backend> {
     /// The caller's limit for `oracles`. A span that needs the memory lowers the cache's own.
     tile_limit: AtomicUsize,
     load_lock: Mutex<()>,
-    prebuilt: Mutex<Option<PrebuiltCircuits>>,
+    prebuilt: Mutex<VecDeque<PrebuiltCircuits>>,
     suite: std::marker::PhantomData<S>,
 }
 
@@ -319,6 +317,10 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         backend: &B,
         segments: Range<usize>,
     ) -> Result<Arc<Option<RegisteredOracle<B>>>, JobError> {
+        // Another span in flight may hold the lock for a whole upload.
+        if let Some(oracle) = self.oracles.get(&segments) {
+            return Ok(oracle);
+        }
         // Load one oracle at a time, so that two threads do not read the same weights twice.
         let _guard = self
             .load_lock
@@ -639,7 +641,7 @@ pub(crate) struct Fork<S: HashSuite> {
 }
 
 /// Proves the span that starts at `segment` up to its opening, and returns the fork in which the
-/// opening continues. `start_next` is called when a GPU has time for the next span.
+/// opening continues.
 pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
@@ -647,15 +649,10 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
     seeds: ForkSeeds,
     segment: usize,
     committed: &Committed<B>,
-    started: Option<EarlyStart<B>>,
-    start_next: &mut dyn FnMut(),
 ) -> Result<(SegmentClaims, Fork<S>), JobError> {
     let ForkSeeds { seed, start, .. } = &seeds;
     let registration = &model.registered;
     let circuit = committed.circuit(&model.registered, statement, segment)?;
-    let (boundaries, leaves) = started
-        .map(|early| (early.boundaries, early.leaves))
-        .unzip();
     let evaluate = || {
         let _span = tracing::info_span!("boundary").entered();
         boundary::evaluate::<S, B>(
@@ -668,7 +665,7 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
             committed,
         )
     };
-    let BoundaryValues { before, after } = boundaries.map_or_else(evaluate, Ok)?;
+    let BoundaryValues { before, after } = evaluate()?;
     let input = input_for_span::<S>(
         registration,
         statement,
@@ -689,10 +686,6 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
     } else {
         None
     };
-    let overlap = segment::Overlap {
-        leaves,
-        before_planning: start_next,
-    };
     let scores = indexed_scores(registration, statement, &committed.span(segment), &circuit)?;
     let code = code_shape(&registration.descriptor);
     let mut histogram = None;
@@ -711,16 +704,14 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
             &mut commit_histogram,
         ));
     }
-    let prove = |weights: Weights<'_, B>| {
-        segment::prove_overlapped(
+    let mut prove = |weights: Weights<'_, B>| {
+        segment::prove_indexed(
             &mut transcript,
-            Blinder::Clear,
             backend,
             &input,
             &committed.columns,
             weights,
             &grinder,
-            overlap,
             histogram_prover.as_mut(),
         )
     };

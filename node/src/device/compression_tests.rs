@@ -33,7 +33,7 @@ fn a_step_has_the_same_bytes_on_a_sound_a_full_and_a_faulty_gpu() {
     assert!(sound.gpu.backend().device().peak_bytes() > 1 << 20);
 
     // With this bug, leaves are padded with ones.
-    let text = source::text().replace("n + i] : 0;", "n + i] : 1;");
+    let text = source::text().replace("(u32)n] : 0;", "(u32)n] : 1;");
     assert_ne!(text, source::text());
     let faulty = emulated_device(folder.path(), &text).unwrap();
     // A full GPU gets the second step too, and a faulty one does not. Both stay in use for work items.

@@ -266,10 +266,7 @@ fn an_invalid_proof_of_hidden_weights_without_groups_never_leaves_the_node() {
     let dir = tempfile::tempdir().unwrap();
     // With this bug, commitments are right and the sumcheck of the lookups is wrong.
     let sound = obelysk_cuda::source::text();
-    let faulty = sound.replace(
-        "add_node(sums[1], weight, at1);",
-        "add_node(sums[0], weight, at1);",
-    );
+    let faulty = sound.replace("sums.add(d0, n1);", "sums.add(d1, n1);");
     assert_ne!(faulty, sound);
     let Some(device) = emulated_device(&obelysk_test_support::target_tmp(), &faulty) else {
         return;

@@ -5,7 +5,8 @@ use super::limits::WitnessBudget;
 use super::{Backend, HashSuite, LoadedModel, ProverEngine};
 use obelysk_cuda::budget::{CacheBytes, GroupMemory, waiting_witness_limit};
 use obelysk_cuda::{CudaBackend, Device, SharedGpus};
-use obelysk_protocol::circuit::{BuildError, PublicInput};
+use obelysk_protocol::circuit::short_block::ShortBlock;
+use obelysk_protocol::circuit::{BuildError, PublicInput, TokenBlocks};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::groups::Group;
 use obelysk_shard::kernels::CommitKernels as _;
@@ -13,6 +14,9 @@ use std::sync::Arc;
 
 /// Maximum number of groups that an engine remembers having run: more than any model has by default.
 pub(super) const MAX_RECENT_GROUPS: usize = 128;
+
+/// Maximum number of sizes of text whose estimates are cached: all that a busy server sees.
+pub(super) const MAX_ESTIMATED_SIZES: usize = 256;
 
 /// The size of the weights of a group that has run on this engine.
 pub(super) struct GroupWeights {
@@ -84,7 +88,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         (model.cached_tile_bytes() + memory.weight_bytes()).min(all_bytes)
     }
 
-    /// Returns the memory of each group of a job. Warns once for each job that may not fit.
+    /// Returns the memory of each group of a job. Warns once for each size that may not fit.
     fn group_memory(
         &self,
         model: &LoadedModel<S, B>,
@@ -101,8 +105,12 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
             super::warn_if_short(tokens, needed_bytes, gpus.available_bytes());
             Ok((groups, 1))
         };
+        // The GPU waits while an estimate builds circuits, so texts with the same rows share one. A
+        // short block counts, because it lets a span have more layers.
+        let short_block = model.registered.short_block(tokens);
+        let rows = short_block.map_or(TokenBlocks::blocks(tokens).rows(), ShortBlock::proved_rows);
         let estimates = &self.caches.group_memory;
-        estimates.get_or_compute((model.id, tokens), estimate)
+        estimates.get_or_compute((model.id, rows), estimate)
     }
 
     /// Frees the weights and witnesses that are cached in the backend's memory. Waiting groups keep

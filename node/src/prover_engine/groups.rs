@@ -10,6 +10,7 @@ use crate::group_memory;
 use obelysk_model::bounded_cache::Key;
 use obelysk_net::engine::{EngineError, GroupWork, WorkRequest};
 use obelysk_parallel::WorkMeter;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::VerifyError;
@@ -36,6 +37,8 @@ const START_PERMILLE: usize = 100;
 const PASS_PERMILLE: usize = 350;
 /// A cached piece counts as at least this large, which bounds their number.
 const MIN_PIECE_BYTES: usize = 1 << 18;
+/// An input state is hashed in chunks of this size on all cores, because a GPU has no work meanwhile.
+const HASHED_CHUNK_BYTES: usize = 1 << 20;
 
 /// A callback that receives the number of segments in each finished span.
 pub(super) type OnSpan<'a> = dyn Fn(usize) + Sync + 'a;
@@ -144,10 +147,13 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
             .first()
             .filter(|_| index > 0)
             .map_or(&[][..], Vec::as_slice);
+        let digest = |chunk: &[u8]| *blake3::hash(chunk).as_bytes();
+        let chunks = input_blob.par_chunks(HASHED_CHUNK_BYTES);
+        let digests: Vec<[u8; 32]> = chunks.map(digest).collect();
         let cache_key = blake3::Hasher::new()
             .update(&request.spec)
             .update(&request.group.to_le_bytes())
-            .update(input_blob)
+            .update(digests.as_flattened())
             .finalize();
         let link = LinkItem::split_off(
             engine.backend(),
@@ -293,19 +299,31 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
         let start = |link: &LinkItem<'_, S, B>| link.start_commit(&|| on_span(1));
         let (link, before) = self.link.as_ref().map(start).transpose()?.unzip();
         let after = OnceLock::new();
-        let on_output = |state: HiddenState<B>| {
+        let hash_output = |state: &HiddenState<B>| {
             let mut hasher = before.clone().unwrap_or_default();
             after.get_or_init(|| hasher.update(&self.state_blob(state.values())).finalize());
         };
-        let committed = self
-            .with_prover(link.as_ref(), on_span, |prover| {
+        let committed = std::thread::scope(|scope| {
+            // Another thread hashes the output, so that a GPU gets the kernels of the tree at once.
+            let on_output = |state: HiddenState<B>| {
+                let shared = state.clone();
+                let hash = move || hash_output(&shared);
+                if std::thread::Builder::new()
+                    .spawn_scoped(scope, hash)
+                    .is_err()
+                {
+                    hash_output(&state);
+                }
+            };
+            self.with_prover(link.as_ref(), on_span, |prover| {
                 prover.commit(&self.input, input_state, &on_output)
             })
-            .map_err(|error| match error {
-                // This contradicts the stage that chose the tokens, or a node that committed to them.
-                JobError::Completion { .. } => EngineError::Disagrees(error.to_string()),
-                error => job_error(error),
-            })?;
+        });
+        let committed = committed.map_err(|error| match error {
+            // This contradicts the stage that chose the tokens, or a node that committed to them.
+            JobError::Completion { .. } => EngineError::Disagrees(error.to_string()),
+            error => job_error(error),
+        })?;
         caches.commit_count.fetch_add(1, Ordering::Relaxed);
         let (&[root], Some(&after)) = (committed.roots(), after.get()) else {
             return Err(EngineError::Internal(

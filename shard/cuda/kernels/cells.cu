@@ -9,22 +9,23 @@ extern "C" __global__ void clear(u32* out, u64 n) {
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) out[i] = 0;
 }
 
+// `words` consecutive words in memory.
+struct ClearJob { u32* out; u64 words; };
+
+// Sets several ranges of words to zero.
+extern "C" __global__ void clear_ranges(const ClearJob* jobs, const u32* starts, u32 count) {
+    Task task = find_task(starts, count);
+    if (task.job == count) return;
+    const ClearJob job = jobs[task.job];
+    for (u64 i = task.thread; i < job.words; i += task.threads) job.out[i] = 0;
+}
+
 // Splits values into limbs and writes one column per limb. With a single limb, writes the values
 // unchanged.
 extern "C" __global__ void limb_columns(const i32* x, u32 limbs, const u64* at, u32 log, u64 n) {
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step)
         for (u32 l = 0; l < limbs; l++) put(at, limbs, l, log, i, limb_of(x[i], l, limbs));
-}
-
-// Prepares the 16-bit inputs of a matrix product. Limbs become additional columns of the same
-// product.
-extern "C" __global__ void matrix_inputs(const i32* x, u64 rows, u32 bits, u32 limbs, u64 n, short* out) {
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        u64 channel = i / rows, row = i % rows;
-        for (u32 l = 0; l < limbs; l++) out[(channel * limbs + l) * rows + row] = (short)part_of(x[i], bits, l, limbs);
-    }
 }
 
 // Computes out += x << shift.

@@ -7,11 +7,10 @@
 struct __align__(16) Source {
     u64 data;
     u32 low_mask, shift, high_mask, place;
-    // Whether the elements are in the extension field.
-    u32 is_ext;
     // Index of the element stored at `data`. It is non-zero if this GPU holds only its share of a
     // long column.
     u32 first;
+    u32 unused;
 };
 
 // Marks an absent factor, which counts as 1.
@@ -24,14 +23,7 @@ struct __align__(16) BaseTerm { u32 coef, factors[3]; };
 // with the linear combination that the chip's terms [first, end) form.
 struct __align__(16) TermGroup { u32 first, end, common[2]; };
 
-// A column whose lowest variable is bound to the challenge r: out[j] = in[2j] + r (in[2j+1] -
-// in[2j]). `from` and `to` are the device addresses of in and out, and `length` is that of out.
-struct Binding { u64 from, to, length; u32 is_ext, unused; };
-
 __device__ __forceinline__ u32 source_index(const Source& s, u32 i) {
     return ((i & s.low_mask) | (((i >> s.shift) & s.high_mask) << s.place)) - s.first;
 }
 __device__ __forceinline__ u32 base_at(const Source& s, u32 i) { return ((const u32*)s.data)[source_index(s, i)]; }
-__device__ __forceinline__ QM31 ext_at(const Source& s, u32 i) {
-    return s.is_ext ? ((const QM31*)s.data)[source_index(s, i)] : qbase(base_at(s, i));
-}

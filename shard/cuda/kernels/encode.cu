@@ -1,61 +1,97 @@
 // Encodes rows with the circle FFT.
 //
 // A message of 2^h words becomes a codeword of 2^log_n words. The layers above h only repeat the
-// message, so the first pass reads word `i mod 2^h`. A pass is one launch, in which each thread
-// block computes several layers on one tile. It does so in rounds: a thread takes 16 words,
-// computes up to four layers on them in registers, and hands them to the next round through shared
-// memory.
+// message, so the first pass reads word `i mod 2^h`. A pass is one launch, in which each block of
+// 256 threads copies a tile of 2^13 words to shared memory, and computes up to 13 layers on it. It
+// does so in three rounds, of up to five layers in registers. A tile holds several short codewords.
 //
 // Twiddles are in the base field, so the four coordinates of extension-field symbols are encoded
 // independently. Such a codeword is treated as words whose two lowest index bits have no layer.
 //
-// The twiddles are stored layer by layer, lowest first, and multiplied by two. The layer of index
-// bit k has 2^(log_n - 1 - k) of them.
-#define RADIX_LOG 4u
+// The twiddles are stored as a binary heap whose leaves are the positions. The *node* of a position
+// is its number in that heap, and its twiddle for index bit k is at `node >> (k + 1)`. Each is
+// stored as twice its representative between -p/2 and p/2.
+#define FFT_TILE_LOG 13u
+#define FFT_THREADS 256u
+// A multiple of 2 p that makes the product of any signed word with a stored twiddle positive.
+#define TWIDDLE_BIAS ((i64)P31 << 31)
 
-// A pass computes the layers of the index bits [low, low + layers). Its tile holds 2^layers words
-// at stride 2^low for each of 2^column adjacent positions, so that reads and writes stay coalesced.
-// A symbol has 2^symbol_log words.
-struct FftPass { u32 log_n, symbol_log, low, layers, column; };
+// A pass computes the layers of the index bits [low, low + layers). Its tile consists of runs of
+// 2^column adjacent words, which are 2^low apart, so that reads and writes stay coalesced.
+struct FftPass {
+    u32 low, column, layers;
+    // Returns the distance of a tile's word e from its first.
+    __device__ __forceinline__ u32 spread(u32 e) const { return (e >> column << low) | (e & ((1u << column) - 1)); }
+};
 
-// Returns the codeword index of word e of tile number `at`.
-__device__ __forceinline__ u32 tile_index(FftPass pass, u32 at, u32 e) {
-    u32 chunks_log = pass.low - pass.column, top = at >> chunks_log, chunk = at & ((1u << chunks_log) - 1);
-    return (top << (pass.low + pass.layers)) | (e >> pass.column << pass.low) | (chunk << pass.column) | (e & ((1u << pass.column) - 1));
+// Returns the index of a tile's word e in shared memory. The gaps give the lanes different banks in
+// every round. The map is additive for indices without a common bit.
+__device__ __forceinline__ constexpr u32 padded_word(u32 e) { return e + 4 * (e >> 5) + 8 * (e >> 8); }
+
+// Reduces a signed value from -p to p - 1 to canonical form.
+__device__ __forceinline__ u32 mraise(u32 x) { return smaller(x, x + P31); }
+
+// Returns half of an even, positive sum below 2^32 p in canonical form.
+__device__ __forceinline__ u32 mhalve(i64 x) { return madd((u32)(x >> 32), (u32)x >> 1); }
+
+// Computes the pass's layers among the tile's bits from FIRST + BIT down to FIRST. v[i] is i << FIRST
+// words further in the tile than v[0], whose twiddle for the tile's bit k is at `node >> (k + 1)`.
+//
+// A multiplication takes any signed word, so the words that the next layer multiplies are not reduced.
+template <u32 FIRST, u32 BIT, u32 COUNT>
+__device__ __forceinline__ void butterflies(u32 (&v)[COUNT], const i32* twiddles, FftPass pass, u32 node) {
+    if (FIRST + BIT < pass.column) {
+#pragma unroll
+        for (u32 i = 0; i < COUNT; i++)
+            if (i >> BIT & 1) v[i] = mraise(v[i]);
+        return;
+    }
+    if (FIRST + BIT < pass.column + pass.layers) {
+        typedef WordRun<(COUNT >> (BIT + 1))> Twiddles;
+        Twiddles doubled = *(const Twiddles*)(twiddles + (node >> (FIRST + BIT + 1)));
+#pragma unroll
+        for (u32 i = 0; i < COUNT; i++) {
+            if (i >> BIT & 1) continue;
+            u32 scaled = mhalve((i64)(i32)v[i | 1u << BIT] * (i32)doubled.w[i >> (BIT + 1)] + TWIDDLE_BIAS);
+            bool is_multiplied_next = 2 * i >> BIT & 1;
+            u32 difference = add_on_multiplier<-1>(v[i], scaled);
+            v[i | 1u << BIT] = is_multiplied_next ? difference : mraise(difference);
+            v[i] = is_multiplied_next ? add_on_multiplier(v[i] - P31, scaled) : mless(add_on_multiplier(v[i], scaled));
+        }
+    }
+    if constexpr (BIT > 0) butterflies<FIRST, BIT - 1>(v, twiddles, pass, node);
 }
 
-// Returns the byte offset of a tile's word e in shared memory. Whichever four consecutive bits a
-// round works on, a warp's lanes then use 32 different banks. The map is linear over XOR.
-__device__ __forceinline__ u32 shared_offset(u32 e) { return 4 * (e ^ (e >> 4 & 31)); }
-
-// Computes the layer of bit BIT of the index into v, unless BIT is below `lowest`, and then the
-// layers below it. v[i] is word `index + (i << first_bit)` of the codeword.
-template <u32 BIT, u32 COUNT>
-__device__ __forceinline__ void butterflies(u32 (&v)[COUNT], const u32* twiddles, FftPass pass, u32 index, u32 first_bit, u32 lowest) {
-    if (BIT < lowest) return;
-    typedef WordRun<(COUNT >> (BIT + 1))> Twiddles;
-    u32 k = first_bit + BIT, start = (1u << (pass.log_n - pass.symbol_log)) - (1u << (pass.log_n - k));
-    Twiddles doubled = *(const Twiddles*)(twiddles + (start + (index >> (k + 1))));
+// Computes the pass's layers among the BITS bits of the tile from FIRST up. `node` is that of the
+// tile's first word.
+template <u32 FIRST, u32 BITS>
+__device__ __forceinline__ void fft_round(u32* tile, const i32* twiddles, FftPass pass, u32 node) {
+    if (FIRST + BITS <= pass.column || FIRST >= pass.column + pass.layers) return;
+    u32 own = (threadIdx.x >> FIRST << (FIRST + BITS)) | (threadIdx.x & ((1u << FIRST) - 1));
 #pragma unroll
-    for (u32 i = 0; i < COUNT; i++) {
-        if (i >> BIT & 1) continue;
-        // With a doubled factor, the product's two words are already its parts above and below
-        // 2^31.
-        u64 product = (u64)v[i | 1u << BIT] * doubled.w[i >> (BIT + 1)];
-        u32 scaled = madd((u32)(product >> 32), (u32)product >> 1);
-        v[i | 1u << BIT] = msub(v[i], scaled);
-        v[i] = madd(v[i], scaled);
+    for (u32 e = 0; e < 1u << FFT_TILE_LOG; e += FFT_THREADS << BITS) {
+        typedef WordRun<1u << BITS> Words;
+        u32* words = tile + padded_word(own) + padded_word(e);
+        Words v;
+        if constexpr (FIRST == 0) v = *(const Words*)words;
+#pragma unroll
+        for (u32 i = 0; FIRST > 0 && i < 1u << BITS; i++) v.w[i] = words[padded_word(i << FIRST)];
+        butterflies<FIRST, BITS - 1>(v.w, twiddles, pass, node + own + e);
+        if constexpr (FIRST == 0) *(Words*)words = v;
+#pragma unroll
+        for (u32 i = 0; FIRST > 0 && i < 1u << BITS; i++) words[padded_word(i << FIRST)] = v.w[i];
     }
-    if constexpr (BIT > 0) butterflies<BIT - 1>(v, twiddles, pass, index, first_bit, lowest);
+    __syncthreads();
 }
 
 // Reads rows of words.
 struct WordReader {
     const u32* words;
-    template <u32 COUNT>
-    __device__ __forceinline__ void read(u32 (&v)[COUNT], u64 first, u32 stride) const {
+    // Reads four groups of four adjacent entries. `offsets` counts such groups from entry `first`.
+    __device__ __forceinline__ void read(Piece (&out)[4], u64 first, const u32* offsets) const {
+        const Piece* pieces = (const Piece*)(words + first);
 #pragma unroll
-        for (u32 i = 0; i < COUNT; i++) v[i] = (words + first)[i * stride];
+        for (u32 j = 0; j < 4; j++) out[j] = pieces[offsets[j]];
     }
 };
 
@@ -65,93 +101,77 @@ struct DigitReader {
     const signed char* lowest;
     u64 plane;
     u32 count;
-    template <u32 COUNT>
-    __device__ __forceinline__ void read(u32 (&v)[COUNT], u64 first, u32 stride) const {
+    __device__ __forceinline__ void read(Piece (&out)[4], u64 first, const u32* offsets) const {
+        i64 sums[16];
 #pragma unroll
-        for (u32 i = 0; i < COUNT; i++) v[i] = 0;
+        for (i64& sum : sums) sum = TWIDDLE_BIAS;
 #pragma unroll 1
-        for (u32 d = count; d-- > 0;) {
-            const signed char* digits = lowest + d * plane + first;
-            // Multiplying by 256 modulo 2^31 - 1 rotates the 31 bits.
+        for (u32 d = 0; d < count; d++) {
 #pragma unroll
-            for (u32 i = 0; i < COUNT; i++) v[i] = madd((v[i] << 8 & P31) | v[i] >> 23, mbyte(digits[i * stride]));
+            for (u32 j = 0; j < 4; j++) {
+                u32 digits = ((const u32*)(lowest + d * plane + first))[offsets[j]];
+#pragma unroll
+                for (u32 k = 0; k < 4; k++) sums[4 * j + k] += wide((signed char)(digits >> 8 * k), 2u << 8 * d % 31);
+            }
         }
+#pragma unroll
+        for (u32 i = 0; i < 16; i++) out[i / 4].w[i % 4] = mhalve(sums[i]);
     }
 };
 
-// Computes a block's tile in rounds of BITS layers, highest first. The pass must have at least BITS
-// layers; the first round computes fewer if they do not divide evenly. The input has rows of 2^h
-// words.
-template <u32 BITS, typename Reader>
-__device__ __forceinline__ void fft_rounds(Reader input, u32 h, u32* words, const u32* twiddles, FftPass pass, unsigned char* tile) {
-    constexpr u32 COUNT = 1u << BITS;
-    u32 tiles_log = pass.log_n - pass.layers - pass.column, at = blockIdx.x & ((1u << tiles_log) - 1);
-    u64 row = blockIdx.x >> tiles_log;
-#pragma unroll 1
-    for (u32 layers_left = pass.layers; layers_left > 0;) {
-        bool is_first = layers_left == pass.layers;
-        u32 bit = pass.column + layers_left - BITS, first_bit = pass.low + layers_left - BITS;
-        u32 skipped = (0 - layers_left) % BITS, stride = 1u << first_bit;
-        layers_left -= BITS - skipped;
-        if (!is_first) __syncthreads();
-#pragma unroll 1
-        for (u32 j = threadIdx.x; j < 1u << (pass.layers + pass.column - BITS); j += blockDim.x) {
-            u32 e = (j >> bit << (bit + BITS)) | (j & ((1u << bit) - 1)), index = tile_index(pass, at, e);
-            u32 v[COUNT], offsets[COUNT];
-            offsets[0] = shared_offset(e);
-#pragma unroll
-            for (u32 i = 1; i < COUNT; i++) offsets[i] = offsets[i & (i - 1)] ^ shared_offset((i & (0 - i)) << bit);
-            if (is_first) {
-                input.read(v, (row << h) + (index & ((1u << h) - 1)), stride);
-            } else {
-#pragma unroll
-                for (u32 i = 0; i < COUNT; i++) v[i] = *(const u32*)(tile + offsets[i]);
-            }
-            butterflies<BITS - 1>(v, twiddles, pass, index, first_bit, skipped);
-            u32* out = words + (row << pass.log_n) + index;
-            if (layers_left > 0) {
-#pragma unroll
-                for (u32 i = 0; i < COUNT; i++) *(u32*)(tile + offsets[i]) = v[i];
-            } else if (stride > 1) {
-#pragma unroll
-                for (u32 i = 0; i < COUNT; i++) out[i * stride] = v[i];
-            } else {
-                WordRun<COUNT> run;
-#pragma unroll
-                for (u32 i = 0; i < COUNT; i++) run.w[i] = v[i];
-                *(WordRun<COUNT>*)out = run;
-            }
-        }
-    }
+// Returns the block's tile. Consecutive blocks take `ways` tiles that are 2^log apart, so that they
+// find the input or the twiddles that they share in the L2 cache.
+__device__ __forceinline__ u32 interleaved_tile(u32 ways, u32 log) {
+    u32 turn = blockIdx.x / ways, way = blockIdx.x - turn * ways;
+    return ((turn >> log) * ways + way) << log | (turn & ((1u << log) - 1));
 }
 
+// Computes tile number `at` of `n` output words. The input has rows of 2^h entries, and the heap of
+// twiddles has `leaves` leaves, counted in words.
 template <typename Reader>
-__device__ __forceinline__ void fft_pass(Reader input, u32 h, u32* words, const u32* twiddles, FftPass pass) {
-    SHARED(unsigned char, tile);
-    if (pass.layers >= RADIX_LOG) fft_rounds<RADIX_LOG>(input, h, words, twiddles, pass, tile);
-    else fft_rounds<1>(input, h, words, twiddles, pass, tile);
+__device__ __forceinline__ void fft_pass(Reader input, u32 h, u32 log_n, u64 n, u32* words, const i32* twiddles, u32 leaves, FftPass pass, u32 at) {
+    SHARED(u32, tile);
+    u32 runs_log = pass.low - pass.column;
+    u64 origin = (u64)(at >> runs_log) << (runs_log + FFT_TILE_LOG) | (at & ((1u << runs_log) - 1)) << pass.column;
+    auto source = [&](u32 word) { return word >> log_n << h | (word & ((1u << h) - 1)); };
+    u64 first = origin >> log_n << h | (origin & ((1u << h) - 1));
+    // Each thread moves eight pieces. Those beyond the end repeat the last one.
+    u32 own = pass.spread(4 * threadIdx.x), stride = pass.spread(4 * FFT_THREADS), offsets[8] = {source(own) / 4};
+#pragma unroll
+    for (u32 j = 1; j < 8; j++) offsets[j] = offsets[j & (j - 1)] + source((j & (0 - j)) * stride) / 4;
+    u32 last = (u32)min(((n >> log_n << h) - first) / 4 - 1, (u64)P31);
+#pragma unroll
+    for (u32& offset : offsets) offset = smaller(offset, last);
+    u32* pieces = tile + padded_word(4 * threadIdx.x);
+#pragma unroll
+    for (u32 half = 0; half < 8; half += 4) {
+        Piece read[4];
+        input.read(read, first, offsets + half);
+#pragma unroll
+        for (u32 j = 0; j < 4; j++) *(Piece*)(pieces + padded_word(4 * FFT_THREADS * (half + j))) = read[j];
+    }
+    __syncthreads();
+    // This ancestor of the first word's node has the same twiddles by tile bits as that by index bits.
+    u32 node = (leaves | ((u32)origin & (leaves - 1))) >> (runs_log + FFT_TILE_LOG) << FFT_TILE_LOG;
+    fft_round<8, 5>(tile, twiddles, pass, node);
+    fft_round<3, 5>(tile, twiddles, pass, node);
+    fft_round<0, 3>(tile, twiddles, pass, node);
+    // Only a tile of adjacent words can reach beyond the end.
+    Piece* out = (Piece*)(words + origin + own);
+    i32 left = (i32)min(n - origin, (u64)P31) - (i32)own;
+#pragma unroll
+    for (u32 j = 0; j < 8; j++, out += stride / 4)
+        if ((i32)(4 * FFT_THREADS * j) < left) *out = *(const Piece*)(pieces + padded_word(4 * FFT_THREADS * j));
 }
 
-// The first pass expands messages to codewords.
-extern "C" __global__ void encode_base_first(const u32* rows, u32 h, u32* words, const u32* twiddles, u32 log_n, u32 low, u32 layers, u32 column) {
-    fft_pass(WordReader{rows}, h, words, twiddles, FftPass{log_n, 0, low, layers, column});
+// Computes a pass over words. Passes after the first work in place: `rows` is `words`, and h is log_n.
+extern "C" __global__ void encode_words(const u32* rows, u32 h, u32 log_n, u64 n, u32* words, const i32* twiddles, u32 leaves, u32 low, u32 column, u32 layers, u32 ways, u32 way_log) {
+    fft_pass(WordReader{rows}, h, log_n, n, words, twiddles, leaves, FftPass{low, column, layers}, interleaved_tile(ways, way_log));
 }
 
-extern "C" __global__ void encode_int8_first(const signed char* rows, u64 plane, u32 digits, u32 h, u32* words, const u32* twiddles, u32 log_n, u32 low, u32 layers, u32 column) {
-    fft_pass(DigitReader{rows, plane, digits}, h, words, twiddles, FftPass{log_n, 0, low, layers, column});
-}
-
-extern "C" __global__ void encode_ext_first(const u32* rows, u32 h, u32* words, const u32* twiddles, u32 log_n, u32 low, u32 layers, u32 column) {
-    fft_pass(WordReader{rows}, h, words, twiddles, FftPass{log_n, 2, low, layers, column});
-}
-
-// Later passes work in place on the codewords.
-extern "C" __global__ void encode_base_next(u32* words, const u32* twiddles, u32 log_n, u32 low, u32 layers, u32 column) {
-    fft_pass(WordReader{words}, log_n, words, twiddles, FftPass{log_n, 0, low, layers, column});
-}
-
-extern "C" __global__ void encode_ext_next(u32* words, const u32* twiddles, u32 log_n, u32 low, u32 layers, u32 column) {
-    fft_pass(WordReader{words}, log_n, words, twiddles, FftPass{log_n, 2, low, layers, column});
+// Computes the first pass over weights.
+extern "C" __global__ void encode_int8_first(const signed char* rows, u64 plane, u32 digits, u32 h, u32 log_n, u64 n, u32* words, const i32* twiddles, u32 leaves, u32 low, u32 column, u32 layers, u32 ways, u32 way_log) {
+    fft_pass(DigitReader{rows, plane, digits}, h, log_n, n, words, twiddles, leaves, FftPass{low, column, layers}, interleaved_tile(ways, way_log));
 }
 
 // Extends each row of `width` 32-bit words to twice its length by appending its tail (random
@@ -177,6 +197,6 @@ extern "C" __global__ void fold_word(const QM31* word, const u32* inverses, QM31
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
         QM31 p = word[2 * i], q = word[2 * i + 1];
-        out[i] = qadd(qmul(qadd(p, q), even), qmul(qscale(qsub(p, q), inverses[i]), odd));
+        out[i] = qmuladd(qfactor(even), qadd(p, q), qmul(odd, qscale(qsub(p, q), inverses[i])));
     }
 }

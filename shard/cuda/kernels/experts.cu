@@ -102,7 +102,17 @@ extern "C" __global__ void route_sigmoids(const i32* acc, const i32* bias, const
     }
 }
 
-// Chooses the experts of `n` tokens, one thread for each, and stores their indices and weights slot
+// Returns the maximum or the sum of v over the lanes that share a token's experts.
+template <bool MAXIMUM>
+__device__ __forceinline__ i32 across_experts(i32 v) {
+    for (u32 distance = 1; distance < WARP; distance *= 2) {
+        i32 other = __shfl_xor_sync(ALL_LANES, v, distance);
+        v = MAXIMUM ? max(v, other) : v + other;
+    }
+    return v;
+}
+
+// Chooses the experts of `n` tokens, one warp for each, and stores their indices and weights slot
 // by slot. Experts are padded to 2^padded_log. With `has_sink`, the softmax includes a score of 0.
 // `sigmoids` is the output of `route_sigmoids`, or null.
 //
@@ -112,21 +122,30 @@ extern "C" __global__ void route_sigmoids(const i32* acc, const i32* bias, const
 extern "C" __global__ void route_tokens(const i32* acc, const i32* bias, const i32* sigmoids, const i32* exp_at, const i32* exp_before, u32 count, u32 padded_log, u32 slots, u32 renormalise, u32 has_sink, u32 shift, u32 token_log, const u64* cells, const u64* tokens, u64 n, u32* experts, i32* weights) {
     u32 cell_kinds = ROUTER_KINDS + slots, cell_log = token_log + padded_log;
     u32 first_slot_kind = has_sink ? 8 : 4, token_kinds = first_slot_kind + 3 * slots - 1;
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
+    u32 lane = threadIdx.x % WARP;
+    u64 step = (u64)gridDim.x * blockDim.x / WARP;
+    for (u64 i = ((u64)blockIdx.x * blockDim.x + threadIdx.x) / WARP; i < n; i += step) {
         RouterRow row = {acc + i, bias, sigmoids ? sigmoids + i : 0, sigmoids ? sigmoids + i + (n << padded_log) : 0, n, count, renormalise, shift, 1 << 30};
+        u64 first_cell = (i >> token_log << cell_log) | (i & ((1ull << token_log) - 1));
 #pragma unroll 1
         for (u32 slot = 0; slot < slots; slot++) {
             i32 best = -(1 << 30);
-            for (u32 e = 0; e < count; e++) {
+            for (u32 e = lane; e < count; e += WARP) {
                 i32 key = row.key(e);
                 if (key < row.last_key && key > best) best = key;
             }
-            put(tokens, token_kinds, first_slot_kind + 3 * slot, token_log, i, best);
-            if (slot > 0) put(tokens, token_kinds, first_slot_kind + 3 * slot - 1, token_log, i, (row.last_key - best - 1) >> 16);
-            experts[slot * n + i] = 255 - (best & 255);
+            best = across_experts<true>(best);
+            u32 chosen = 255 - (best & 255);
+#pragma unroll 1
+            for (u32 e = lane; e < 1u << padded_log; e += WARP) put(cells, cell_kinds, ROUTER_KINDS + slot, cell_log, first_cell + (e << token_log), e == chosen);
+            if (lane == 0) {
+                put(tokens, token_kinds, first_slot_kind + 3 * slot, token_log, i, best);
+                if (slot > 0) put(tokens, token_kinds, first_slot_kind + 3 * slot - 1, token_log, i, (row.last_key - best - 1) >> 16);
+                experts[slot * n + i] = chosen;
+            }
             row.last_key = best;
         }
+        __syncwarp();
         // The mass falls as lambda grows, so a binary search finds it.
         i32 lambda = row.score(experts[i]);
         // A bias can give the first slot to an expert that does not have the largest score.
@@ -135,14 +154,13 @@ extern "C" __global__ void route_tokens(const i32* acc, const i32* bias, const i
         if (has_sink && lambda < 0) lambda = 0;
 #pragma unroll 1
         for (i32 jump = 1 << (WEIGHT_LOG - 1); jump > 0; jump /= 2) {
-            i32 trial = lambda + jump - 1, mass = has_sink ? exp_entry(exp_at, trial) : 0;
-            for (u32 e = 0; e < count; e++) mass += exp_entry(exp_at, trial - row.score(e));
-            if (mass > WHOLE_MASS) lambda += jump;
+            i32 trial = lambda + jump - 1, mass = has_sink && lane == 0 ? exp_entry(exp_at, trial) : 0;
+            for (u32 e = lane; e < count; e += WARP) mass += exp_entry(exp_at, trial - row.score(e));
+            if (across_experts<false>(mass) > WHOLE_MASS) lambda += jump;
         }
-        u64 first_cell = (i >> token_log << cell_log) | (i & ((1ull << token_log) - 1));
         i32 mass = 0, mass_before = 0;
 #pragma unroll 1
-        for (u32 e = 0; e < 1u << padded_log; e++) {
+        for (u32 e = lane; e < 1u << padded_log; e += WARP) {
             u64 cell = first_cell + (e << token_log);
             i32 key = row.key(e);
             bool is_unused = e < count && key < row.last_key;
@@ -152,39 +170,59 @@ extern "C" __global__ void route_tokens(const i32* acc, const i32* bias, const i
             put(cells, cell_kinds, 7, cell_log, cell, is_unused);
             put(cells, cell_kinds, 8, cell_log, cell, is_unused ? (row.last_key - key - 1) >> 16 : 0);
         }
-        if (has_sink) put_weight(tokens, token_kinds, 4, token_log, i, lambda, exp_at, exp_before, mass, mass_before);
-        put_normaliser(tokens, token_kinds, token_log, i, lambda, WHOLE_MASS, mass, mass_before);
+        if (has_sink && lane == 0) put_weight(tokens, token_kinds, 4, token_log, i, lambda, exp_at, exp_before, mass, mass_before);
+        mass = across_experts<false>(mass);
+        mass_before = across_experts<false>(mass_before);
+        if (lane == 0) put_normaliser(tokens, token_kinds, token_log, i, lambda, WHOLE_MASS, mass, mass_before);
 #pragma unroll 1
-        for (u32 slot = 0; slot < slots; slot++) {
+        for (u32 slot = lane; slot < slots; slot += WARP) {
             u32 e = experts[slot * n + i];
             i32 weight = exp_entry(exp_at, lambda - row.score(e));
             weights[slot * n + i] = weight;
             put(tokens, token_kinds, first_slot_kind + 3 * slot + 1, token_log, i, weight);
-            // Committed columns start as zeros, so the bits of the other experts need no store.
-            put(cells, cell_kinds, ROUTER_KINDS + slot, cell_log, first_cell + (e << token_log), 1);
         }
     }
 }
 
-// Computes out[c][t], the sum of x[c][indices[k][t]] over k < terms, for `rows` values of t. `x`
-// has `source_rows` rows, and NO_INDEX reads zero.
-extern "C" __global__ void sum_rows(const u32* x, u64 source_rows, const u32* indices, u32 terms, u64 rows, u64 n, u32* out) {
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        u32 sum = 0;
+// Computes out[c][t], the sum of x[c][indices[k][t]] over k < terms. `x` has `source_rows` rows.
+extern "C" __global__ void sum_rows(const u32* x, u64 source_rows, const i32* indices, u32 terms, i32* out, u64 rows, u32 token_log, u64 n) {
+    CellRun run(rows, token_log, n);
+    if (run.index >= n) return;
+    CellValues sum = {};
 #pragma unroll 1
-        for (u32 k = 0; k < terms; k++) {
-            u32 source = indices[k * rows + i % rows];
-            if (source != NO_INDEX) sum += x[i / rows * source_rows + source];
-        }
-        out[i] = sum;
+    for (u32 k = 0; k < terms; k++) {
+        CellValues sources = run.load(indices + k * rows + run.row);
+        sum = for_cells([&](u32 e) { return sum[e] + x[run.channel * source_rows + sources[e]]; });
     }
+    run.store(out + run.index, sum);
 }
 
-// Computes an expert's gated product. The weighted up projection has four fractional bits, which
-// multiply the coarse activation.
-extern "C" __global__ void expert_gate_cells(const u32* active, const u32* coarse, const i32* weighted, u32 shift, u64 n, i32* out) {
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step)
-        out[i] = round_off(active[i] * (u32)(weighted[i] >> 4) + coarse[i] * (u32)(weighted[i] & 15), shift);
+// A route's weight has ROUTE_WEIGHT_BITS fractional bits, and the weighted up projection keeps
+// WEIGHTED_BITS of them.
+#define ROUTE_WEIGHT_BITS 15
+#define WEIGHTED_BITS 4
+
+// Computes the experts' gated products, in arrays that have `slot_rows` rows for each slot. With
+// `scales_gate`, the gate is weighted too. The up projection is clamped from `least` to `most`, and
+// the fraction of its weighted value multiplies the coarse activation.
+//
+// Writes the columns of the result's two limbs, the activation, the coarse activation, the two parts
+// of the weighted up projection, the weighted gate and the clamped up projection.
+extern "C" __global__ void expert_gate_cells(const i32* gate, const i32* up, const i32* table, u32 limit, u64 tokens, u32* clipped, u32 shift, u32 low_bits, const i32* weights, u32 scales_gate, u32 least, u32 most, u32 slot_rows, const u64* at, u32 log, i32* out, u64 rows, u32 token_log, u64 n) {
+    CellRun run(rows, token_log, n);
+    if (run.index >= n) return;
+    CellValues g = run.load(gate + run.index), u = run.load(up + run.index), weight = run.load(weights + run.row);
+    CellValues scaled = for_cells([&](u32 e) { return scales_gate ? round_off((u32)g[e] * weight[e], ROUTE_WEIGHT_BITS) : g[e]; });
+    CellValues active = activate(run, scaled, table, limit, run.row % slot_rows, tokens, clipped);
+    CellValues coarse = for_cells([&](u32 e) { return round_off(active[e], WEIGHTED_BITS); });
+    CellValues clamped = for_cells([&](u32 e) { return min(max(u[e], (i32)least), (i32)most); });
+    CellValues weighted = for_cells([&](u32 e) { return round_off((u32)clamped[e] * weight[e], ROUTE_WEIGHT_BITS - WEIGHTED_BITS); });
+    CellValues inner = for_cells([&](u32 e) { return round_off((u32)active[e] * part_of(weighted[e], WEIGHTED_BITS, 1, 2) + (u32)coarse[e] * part_of(weighted[e], WEIGHTED_BITS, 0, 2), shift); });
+    run.store(out + run.index, inner);
+    run.write_limbs(at, 8, 0, log, inner, low_bits, 2);
+    run.write(at, 8, 2, log, active);
+    run.write(at, 8, 3, log, coarse);
+    run.write_limbs(at, 8, 4, log, weighted, WEIGHTED_BITS, 2);
+    run.write(at, 8, 6, log, scaled);
+    run.write(at, 8, 7, log, clamped);
 }

@@ -10,13 +10,19 @@ struct __align__(16) QM31 { u32 a, b, c, d; };
 // Returns the smaller value. The assembly keeps the compiler from making a branch of the
 // comparison, and then copying whole loops for its two outcomes.
 __device__ __forceinline__ u32 smaller(u32 x, u32 y) {
-#ifdef __CUDA_ARCH__
     u32 out;
     asm("min.u32 %0, %1, %2;" : "=r"(out) : "r"(x), "r"(y));
     return out;
-#else
-    return x < y ? x : y;
-#endif
+}
+
+// Returns x + SIGN y, computed by the multiplier. A multiprocessor runs multiplications beside
+// logic, shifts and comparisons, so this relieves a loop that consists mostly of those. Every grid
+// has the height 1, but the assembler cannot know that, and so keeps the multiplication.
+template <int SIGN = 1>
+__device__ __forceinline__ u32 add_on_multiplier(u32 x, u32 y) {
+    u32 out;
+    asm("mad.lo.u32 %0, %1, %2, %3;" : "=r"(out) : "r"(y), "r"(SIGN * (i32)gridDim.y), "r"(x));
+    return out;
 }
 
 // Reduces a value below 2 p to canonical form.
@@ -32,29 +38,32 @@ __device__ __forceinline__ u64 mwide(u32 x, u32 y, u64 z) { return (u64)x * y + 
 // 4 p^2 = 2^64 - 4 * 2^32 + 4, four products of values up to p can be added to it without overflow.
 // The assembly takes two instructions, where the compiler would choose six.
 __device__ __forceinline__ u64 mease(u64 x) {
-#ifdef __CUDA_ARCH__
     u64 out;
     asm("mad.wide.u32 %0, %1, 2, %2;" : "=l"(out) : "r"((u32)(x >> 32)), "l"((u64)(u32)x));
     return out;
-#else
-    return mwide((u32)(x >> 32), 2, (u32)x);
-#endif
 }
+
+// Reduces a value below 2^31 p to canonical form. That covers a sum of 2^15 products of an element
+// with 16 bits.
+__device__ __forceinline__ u32 mfold_small(u64 x) { return madd((u32)x & P31, __funnelshift_r((u32)x, (u32)(x >> 32), 31)); }
 
 // Reduces any 64-bit value to canonical form.
-__device__ __forceinline__ u32 mfold(u64 x) {
-    u64 eased = mease(x);
-    return madd((u32)eased & P31, (u32)(eased >> 31));
+__device__ __forceinline__ u32 mfold(u64 x) { return mfold_small(mease(x)); }
+
+// Returns x y, given twice y. The product's two words are then its parts above and below 2^31.
+__device__ __forceinline__ u32 mmul_doubled(u32 x, u32 doubled) {
+    u64 product = (u64)x * doubled;
+    return madd((u32)(product >> 32), (u32)product >> 1);
 }
 
-__device__ __forceinline__ u32 mmul(u32 x, u32 y) {
-    u64 product = (u64)x * y;
-    return madd((u32)product & P31, (u32)(product >> 31));
-}
+// Returns x y. If several products share a factor, it should be y.
+__device__ __forceinline__ u32 mmul(u32 x, u32 y) { return mmul_doubled(x, 2 * y); }
 
-// Reduces a signed value, such as a sum of products, to canonical form.
+// Reduces a signed value, such as a sum of products, to canonical form. A negative high word, read
+// as unsigned, is too large by 2^32, which is 2 modulo p.
 __device__ __forceinline__ u32 msigned(i64 x) {
-    return x < 0 ? mneg(mfold((u64)(-x))) : mfold((u64)x);
+    i32 high = (i32)(x >> 32);
+    return mfold((u64)((u32)high + 2 * (u32)(high >> 31)) << 32 | (u32)x);
 }
 
 // Multiplies a signed byte by a canonical element. Accumulating the result takes one 32-bit
@@ -62,7 +71,7 @@ __device__ __forceinline__ u32 msigned(i64 x) {
 __device__ __forceinline__ i64 wide(signed char x, u32 y) { return (i64)(i32)x * (i64)(i32)y; }
 
 // Converts a signed byte to a canonical element.
-__device__ __forceinline__ u32 mbyte(signed char v) { return v < 0 ? (u32)(P31 + (i32)v) : (u32)v; }
+__device__ __forceinline__ u32 mbyte(signed char v) { return smaller((u32)(i32)v, (u32)(i32)v + P31); }
 
 __device__ __forceinline__ QM31 qzero() { return QM31{0, 0, 0, 0}; }
 __device__ __forceinline__ QM31 qone() { return QM31{1, 0, 0, 0}; }
@@ -129,12 +138,6 @@ __device__ __forceinline__ QM31 qline(u32 even, u32 odd, QM31 r) {
 __device__ __forceinline__ QM31 qtwo(QM31 even, QM31 odd) { return qsub(qadd(odd, odd), even); }
 
 // Overloads for both fields, for use in templates.
-__device__ __forceinline__ u32 fadd(u32 x, u32 y) { return madd(x, y); }
-__device__ __forceinline__ u32 fsub(u32 x, u32 y) { return msub(x, y); }
-__device__ __forceinline__ u32 fscale(u32 x, u32 k) { return mmul(x, k); }
-__device__ __forceinline__ QM31 fadd(QM31 x, QM31 y) { return qadd(x, y); }
-__device__ __forceinline__ QM31 fsub(QM31 x, QM31 y) { return qsub(x, y); }
-__device__ __forceinline__ QM31 fscale(QM31 x, u32 k) { return qscale(x, k); }
 __device__ __forceinline__ QM31 lift(u32 v) { return qbase(v); }
 __device__ __forceinline__ QM31 lift(QM31 v) { return v; }
 __device__ __forceinline__ u32 lift(signed char v) { return mbyte(v); }

@@ -1,5 +1,5 @@
-// Kernels that build the LogUp tree: tables and masks, the leaves, and the layers of fractions
-// above them. A thread holds four adjacent fractions, so one pass writes two more layers.
+// Kernels that build the LogUp tree: tables and masks, and the layers of fractions above the leaves.
+// A thread holds four adjacent fractions, so one pass writes two more layers.
 
 // Writes the attention mask as a column over (i, head, j): 1 if row i may attend to key j.
 // `visible` holds the key range [first, end) of each row.
@@ -9,14 +9,6 @@ extern "C" __global__ void mask_column(const u32* visible, u32 token_log, u32 he
         u64 row = i & ((1ull << token_log) - 1), key = i >> (token_log + heads_log);
         out[i] = key >= visible[2 * row] && key < visible[2 * row + 1];
     }
-}
-
-// Writes the indicator column [channel < thresholds[token]], with the token in the low bits of the
-// index.
-extern "C" __global__ void below_column(const u32* thresholds, u32 token_log, u64 n, u32* out) {
-    u64 step = (u64)gridDim.x * blockDim.x;
-    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step)
-        out[i] = (i >> token_log) < thresholds[i & ((1ull << token_log) - 1)];
 }
 
 // A column of a table. Its value in a row is the sum of `offset`, of scale ((row >> from) & mask)
@@ -92,59 +84,17 @@ __device__ __forceinline__ Fraction<QM31> add_fractions(const Fraction<QM31>& x,
     return {qfold(num), qmul(den, y.den)};
 }
 
-// Writes the parents and the grandparent of fractions [4 i, 4 i + 4) of a layer with `stored`
-// fractions.
-template <typename N>
-__device__ __forceinline__ void add_four(const Fraction<N> (&f)[4], u64 i, u64 stored, LayerOutput<QM31> parents, LayerOutput<QM31> grandparents) {
-    if (!parents.num && !grandparents.num) return;
-    Fraction<QM31> even = add_fractions(f[0], f[1]), odd = add_fractions(f[2], f[3]);
-    parents.put(2 * i, even);
-    if (4 * i + 2 < stored) parents.put(2 * i + 1, odd);
-    if (grandparents.num) grandparents.put(i, add_fractions(even, odd));
-}
-
-// Computes the two layers above a layer, with one thread for every four fractions.
-extern "C" __global__ void logup_layers(const QM31* num, const QM31* den, u64 stored, QM31* num1, QM31* den1, QM31* num2, QM31* den2) {
+// Computes the two layers above a layer, with one thread for every four fractions. Their odd
+// numerators are multiplied by the two weights, which are one unless the tree is weighted.
+extern "C" __global__ void logup_layers(const QM31* num, const QM31* den, u64 stored, QM31* num1, QM31* den1, QM31* num2, QM31* den2, QM31 weight1, QM31 weight2) {
     u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x;
     if (4 * i >= stored) return;
-    FractionLayer<QM31> layer{num, den, stored};
+    const FractionLayer<QM31> layer{num, den, stored};
     const Fraction<QM31> f[4] = {layer.at(4 * i), layer.at(4 * i + 1), layer.at(4 * i + 2), layer.at(4 * i + 3)};
-    add_four(f, i, stored, {num1, den1}, {num2, den2});
-}
-
-// Computes leaves [from, from + n) and the two layers above them, with one thread for every four
-// leaves. `from` is a multiple of four. A leaf's denominator is constants[table] + sum_k
-// weights[k] input_k.
-extern "C" __global__ void logup_leaves(const Source* sources, const BaseTerm* terms, const u32* ends, const RowBlock* blocks, u32 block_count, const QM31* constants, const QM31* weights, u64 from, u64 n, u32* num, QM31* den, QM31* num1, QM31* den1, QM31* num2, QM31* den2, const u64* tiles2, u32 tile_log2) {
-    u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x;
-    if (4 * i >= n) return;
-    const Program program{sources, terms, ends};
-    u64 position = from + 4 * i;
-    u32 wanted = n - 4 * i < 4 ? (u32)(n - 4 * i) : 4;
-    Fraction<u32> leaves[4] = {zero_fraction<u32>(), zero_fraction<u32>(), zero_fraction<u32>(), zero_fraction<u32>()};
-    // The leaves come from several blocks only where blocks have one or two rows. Such a block is
-    // aligned to its length and repeats within a Quad, so leaf j is always at index j.
-    for (u32 b = find_block(blocks, block_count, position), done = 0; done < wanted; b++) {
-        const RowBlock block = blocks[b];
-        QuadRows rows = quad_rows(block, position + done);
-        QSum sums[4];
-        for (u32 j = 0; j < 4; j++) sums[j] = qsum(constants[block.table]);
-#pragma unroll 1
-        for (u32 k = 0; k < block.inputs; k++) {
-            Quad input = program.evaluate(block.first_input + k, rows);
-            for (u32 j = 0; j < 4; j++) qaccumulate(sums[j], weights[k], input.v[j]);
-        }
-        Quad numerators = program.numerators(block, rows);
-        for (u32 j = 0; j < 4; j++)
-            if (j - done < rows.count) leaves[j] = {numerators.v[j], qfold(sums[j])};
-        done += rows.count;
-    }
-    if (num && wanted == 4) {
-        ((Quad*)num)[i] = Quad{{leaves[0].num, leaves[1].num, leaves[2].num, leaves[3].num}};
-        for (u32 j = 0; j < 4; j++) den[4 * i + j] = leaves[j].den;
-    } else {
-        for (u32 j = 0; j < 3; j++)
-            if (j < wanted) LayerOutput<u32>{num, den}.put(4 * i + j, leaves[j]);
-    }
-    add_four(leaves, i, n, {num1, den1}, {num2, den2, {tiles2, tile_log2}});
+    Fraction<QM31> even = add_fractions(f[0], f[1]), odd = add_fractions(f[2], f[3]);
+    odd.num = qmul(weight1, odd.num);
+    LayerOutput<QM31>{num1, den1}.put(2 * i, even);
+    if (4 * i + 2 < stored) LayerOutput<QM31>{num1, den1}.put(2 * i + 1, odd);
+    const Fraction<QM31> sum = add_fractions(even, odd);
+    LayerOutput<QM31>{num2, den2}.put(i, {qmul(i % 2 ? weight2 : qone(), sum.num), sum.den});
 }

@@ -2,9 +2,11 @@
 
 __device__ __forceinline__ u32 rotate(u32 v, u32 by) { return (v >> by) | (v << (32 - by)); }
 
-#define BLAKE_G(a, b, c, d, x, y) \
-    v[a] += v[b] + (x); v[d] = rotate(v[d] ^ v[a], 16); v[c] += v[d]; v[b] = rotate(v[b] ^ v[c], 12); \
-    v[a] += v[b] + (y); v[d] = rotate(v[d] ^ v[a], 8); v[c] += v[d]; v[b] = rotate(v[b] ^ v[c], 7);
+// The rotations and XORs fill the integer units, so the additions run on the multiplier.
+#define BLAKE_STEP(a, b, c, d, x, first, second) \
+    v[a] = add_on_multiplier(add_on_multiplier(x, v[a]), v[b]); v[d] = rotate(v[d] ^ v[a], first); \
+    v[c] = add_on_multiplier(v[c], v[d]); v[b] = rotate(v[b] ^ v[c], second);
+#define BLAKE_G(a, b, c, d, x, y) BLAKE_STEP(a, b, c, d, x, 16, 12) BLAKE_STEP(a, b, c, d, y, 8, 7)
 
 #define BLAKE_ROUND(s0, s1, s2, s3, s4, s5, s6, s7, s8, s9, sa, sb, sc, sd, se, sf) \
     BLAKE_G(0, 4, 8, 12, m[s0], m[s1]) BLAKE_G(1, 5, 9, 13, m[s2], m[s3]) \
@@ -58,7 +60,12 @@ extern "C" __global__ void absorb_rows(const u32* words, u32 rows, u64 n, u64 be
         for (u32 first = 0; first < rows; first += 16) {
             Block block;
             u32 count = rows - first < 16 ? rows - first : 16;
-            for (u32 k = 0; k < 16; k++) block.m[k] = k < count ? words[(u64)(first + k) * n + i] : 0;
+            const u32* symbols = words + first * n + i;
+            // A codeword has at most 2^28 symbols, so these offsets fit in 32 bits.
+            if (count == 16)
+                for (u32 k = 0; k < 16; k++) block.m[k] = symbols[k * (u32)n];
+            else
+                for (u32 k = 0; k < 16; k++) block.m[k] = k < count ? symbols[k * (u32)n] : 0;
             hash_block(state, block, 4 * (before + first + count), last && first + count == rows);
         }
         (last ? leaves : states)[i] = state;
@@ -82,7 +89,6 @@ extern "C" __global__ void absorb_parts(const Hash* parts, u32 index, u32 count,
         second = first;
         first = states[n + i];
     } else if (!last) {
-        if (index == 0) states[i] = hash_start(LEAF_0, JOINT_1);
         states[n + i] = first;
         return;
     }
@@ -91,12 +97,12 @@ extern "C" __global__ void absorb_parts(const Hash* parts, u32 index, u32 count,
         block.m[k] = first.h[k];
         block.m[8 + k] = second.h[k];
     }
-    Hash state = index == 0 ? hash_start(LEAF_0, JOINT_1) : states[i];
+    Hash state = index < 2 ? hash_start(LEAF_0, JOINT_1) : states[i];
     hash_block(state, block, 32 * (index + 1), last);
     (last ? leaves : states)[i] = state;
 }
 
-// Hashes each run of `per_leaf` consecutive words into one leaf.
+// Hashes each run of `per_leaf` consecutive words, a multiple of four, into one leaf.
 extern "C" __global__ void hash_blocks(const u32* words, u32 per_leaf, u64 n, Hash* out) {
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
@@ -104,7 +110,10 @@ extern "C" __global__ void hash_blocks(const u32* words, u32 per_leaf, u64 n, Ha
         for (u32 first = 0; first < per_leaf; first += 16) {
             Block block;
             u32 count = per_leaf - first < 16 ? per_leaf - first : 16;
-            for (u32 k = 0; k < 16; k++) block.m[k] = k < count ? words[i * per_leaf + first + k] : 0;
+            for (u32 k = 0; k < 16; k += 4) {
+                Piece piece = k < count ? *(const Piece*)(words + i * per_leaf + first + k) : Piece{};
+                for (u32 j = 0; j < 4; j++) block.m[k + j] = piece.w[j];
+            }
             hash_block(state, block, 4 * (first + count), first + count == per_leaf);
         }
         out[i] = state;

@@ -2,6 +2,8 @@
 // channel, then row. An int16 decoder's norm shares the sums and their carries.
 #define NORM_LIMBS 3
 #define NORM_PAIRS (NORM_LIMBS * (NORM_LIMBS + 1) / 2)
+// The number of values that a thread of the sums loads before it waits for them.
+#define NORM_BATCH 8
 
 // Returns the index of the limb pair (x, y), x <= y, in the list of all pairs.
 __device__ __forceinline__ u32 pair_of(u32 x, u32 y) { return x * NORM_LIMBS - x * (x + 1) / 2 + y; }
@@ -14,12 +16,19 @@ extern "C" __global__ void norm_sums(const i32* x, u64 rows, u64 channels, u64 s
         u64 row = i % rows, own[NORM_PAIRS];
 #pragma unroll
         for (u32 k = 0; k < NORM_PAIRS; k++) own[k] = 0;
-        for (u64 c = i / rows; c < channels; c += strands) {
-            i32 v = x[c * rows + row];
+#pragma unroll 1
+        for (u32 c = i / rows; c < channels; c += NORM_BATCH * (u32)strands) {
+            i32 values[NORM_BATCH];
 #pragma unroll
-            for (u32 a = 0; a < NORM_LIMBS; a++)
+            for (u32 k = 0; k < NORM_BATCH; k++) values[k] = x[smaller(c + k * strands, channels - 1) * rows + row];
 #pragma unroll
-                for (u32 b = a; b < NORM_LIMBS; b++) own[pair_of(a, b)] += (u64)((i64)limb_of(v, a, NORM_LIMBS) * limb_of(v, b, NORM_LIMBS));
+            for (u32 k = 0; k < NORM_BATCH; k++) {
+                i32 v = c + k * (u32)strands < (u32)channels ? values[k] : 0;
+#pragma unroll
+                for (u32 a = 0; a < NORM_LIMBS; a++)
+#pragma unroll
+                    for (u32 b = a; b < NORM_LIMBS; b++) own[pair_of(a, b)] += (u64)((i64)limb_of(v, a, NORM_LIMBS) * limb_of(v, b, NORM_LIMBS));
+            }
         }
 #pragma unroll
         for (u32 k = 0; k < NORM_PAIRS; k++) atomicAdd(sums + k * rows + row, own[k]);

@@ -4,21 +4,8 @@
 // Either total is the first entry of its exponential table.
 #define WHOLE_MASS (1 << 15)
 #define FINE_BITS 5
-
-// Returns about 1024 ln(mass / WHOLE_MASS), because logits have 10 fractional bits. Each squaring
-// gives one more bit of the binary logarithm.
-__device__ __forceinline__ u32 log_of_mass(u64 mass) {
-    u32 log = 0;
-#pragma unroll 1
-    for (u32 bit = 0; bit <= 12; bit++) {
-        log *= 2;
-#pragma unroll 1
-        for (; mass >= 2 * WHOLE_MASS; mass >>= 1) log++;
-        mass = mass * mass / WHOLE_MASS;
-    }
-    // The factor is 2^14 ln 2.
-    return (u32)((u64)log * 11357 >> 16);
-}
+// Logits have this many fractional bits.
+#define LOGIT_BITS 10
 
 // Finds the smallest offset of lambda from the largest logit at which the mass, the sum of the
 // weights, is at most `whole`. The mass at offset 0 gives an estimate, which affects only the
@@ -32,16 +19,50 @@ struct NormaliserSearch {
 
     __device__ __forceinline__ bool is_done() const { return low >= high; }
 
+    // Chooses the probe 2^LOGIT_BITS ln(mass / whole), from about the mass at offset 0.
+    __device__ __forceinline__ void estimate(u64 mass) {
+        if (mass <= whole) return;
+        // Each squaring of the mantissa gives one more bit of the binary logarithm.
+        u32 zeros = __clzll((i64)mass), log = 32 + __clz((i32)whole) - zeros, mantissa = (u32)(mass << zeros >> 33);
+#pragma unroll 1
+        for (u32 bit = 0; bit < 16; bit++) {
+            u32 square = (u32)((u64)mantissa * mantissa >> 30);
+            log = 2 * log + (square >> 31);
+            mantissa = square >> (square >> 31);
+        }
+        // The factor is 2^(16 + LOGIT_BITS) ln 2.
+        move_to((i32)__umulhi(log, 46516320) + 1, high);
+    }
+
     // Takes the mass at `probe`, and chooses the next probe.
     __device__ __forceinline__ void record(u64 mass) {
         if (mass <= whole) high = probe;
         else low = probe + 1;
-        if (probe == 0) {
-            probe = (i32)log_of_mass(whole > WHOLE_MASS ? mass >> FINE_BITS : mass) + 1;
-        } else {
-            probe += mass <= whole ? -step : step;
-            if (step < high) step *= 2;
-        }
-        if (probe < low || probe >= high) probe = (low + high) / 2;
+        if (probe == 0) estimate(mass);
+        else advance(mass <= whole ? -step : step, high);
     }
+
+    // Takes the masses at `probe` and at `probe - 1`. The probe stays if it is the offset, so a right
+    // estimate needs no second one.
+    __device__ __forceinline__ void record(u32 mass, u32 mass_before) {
+        // The mass changes by about this much from one offset to the next.
+        u32 slope = whole >> LOGIT_BITS;
+        if (mass > whole) {
+            low = probe + 1;
+            advance(max(step, (i32)((mass - whole - 1) / slope) + 1), high + 1);
+        } else if (mass_before <= whole && probe > low) {
+            high = probe - 1;
+            advance(-max(step, (i32)((whole - mass_before) / slope) + 1), high + 1);
+        } else {
+            low = high = probe;
+        }
+    }
+
+    __device__ __forceinline__ void advance(i32 distance, i32 end) {
+        move_to(probe + distance, end);
+        if (step < high) step *= 2;
+    }
+
+    // Bisects instead, unless the offset is in [low, end).
+    __device__ __forceinline__ void move_to(i32 offset, i32 end) { probe = offset < low || offset >= end ? (low + high) / 2 : offset; }
 };

@@ -33,16 +33,6 @@ __device__ __forceinline__ u32 joined(const i32* digits) {
     return msigned((i64)digits[0] + ((i64)digits[1] << 8) + ((i64)digits[2] << 16) + ((i64)digits[3] << 24));
 }
 
-// Transposes a 4x4 byte matrix: from one word per row to one word per column.
-__device__ __forceinline__ void transpose(u32 r0, u32 r1, u32 r2, u32 r3, u32 (&v)[4]) {
-    u32 low01 = __byte_perm(r0, r1, 0x5140), high01 = __byte_perm(r0, r1, 0x7362);
-    u32 low23 = __byte_perm(r2, r3, 0x5140), high23 = __byte_perm(r2, r3, 0x7362);
-    v[0] = __byte_perm(low01, low23, 0x5410);
-    v[1] = __byte_perm(low01, low23, 0x7632);
-    v[2] = __byte_perm(high01, high23, 0x5410);
-    v[3] = __byte_perm(high01, high23, 0x7632);
-}
-
 #if TENSOR_CORES
 
 struct __align__(16) Words { u32 w[4]; };
@@ -90,20 +80,27 @@ __device__ __forceinline__ void fold_columns(const u32* data, u64 width, u64 fir
     for (u64 row = first; row < end; row += 32) {
         u32 a[4] = {0, 0, 0, 0};
         Words r[2][4];
-        for (u32 half = 0; half < 2; half++) {
-            u64 from = row + 16 * half + 4 * t;
-            if (from < end) {
-                const u32* d = own + 4 * (from - first);
-                a[2 * half] = d[0];
-                a[2 * half + 1] = d[4];
+        const u32* lowest = data + (row + 4 * t) * width;
+        const u32* digit = own + 4 * (row + 4 * t - first);
+        // Without a check for each, all loads are in flight at once.
+        if (aligned && word < width && row + 32 <= end) {
+#pragma unroll
+            for (u32 k = 0; k < 4; k++) a[k] = digit[64 * (k / 2) + 4 * (k % 2)];
+#pragma unroll
+            for (u32 k = 0; k < 8; k++) r[k / 4][k % 4] = *(const Words*)(lowest + word + (16 * (k / 4) + k % 4) * width);
+        } else {
+#pragma unroll
+            for (u32 k = 0; k < 8; k++) {
+                u32 below = 16 * (k / 4) + k % 4;
+                bool exists = row + 4 * t + below < end;
+                if (exists && k % 4 == 0) a[k / 2] = digit[4 * below], a[k / 2 + 1] = digit[4 * below + 4];
+                r[k / 4][k % 4] = exists ? words_at(lowest + below * width, word, width, aligned) : Words{{0, 0, 0, 0}};
             }
-            for (u32 k = 0; k < 4; k++) r[half][k] = from + k < end ? words_at(data + (from + k) * width, word, width, aligned) : Words{{0, 0, 0, 0}};
         }
         for (u32 q = 0; q < 4; q++) {
-            u32 b0[4], b1[4];
-            transpose(r[0][0].w[q], r[0][1].w[q], r[0][2].w[q], r[0][3].w[q], b0);
-            transpose(r[1][0].w[q], r[1][1].w[q], r[1][2].w[q], r[1][3].w[q], b1);
-            for (u32 c = 0; c < 4; c++) tensor_add(sums[4 * q + c], a, b0[c], b1[c]);
+            const BytePlanes b0 = byte_planes(r[0][0].w[q], r[0][1].w[q], r[0][2].w[q], r[0][3].w[q]);
+            const BytePlanes b1 = byte_planes(r[1][0].w[q], r[1][1].w[q], r[1][2].w[q], r[1][3].w[q]);
+            for (u32 c = 0; c < 4; c++) tensor_add(sums[4 * q + c], a, b0.planes[c], b1.planes[c]);
         }
     }
 #pragma unroll
@@ -133,12 +130,12 @@ __device__ __forceinline__ void fold_columns(const u32* data, u64 width, u64 fir
     for (u32 c = 0; c < 4; c++)
         for (u32 k = 0; k < 16; k++) sums[c][k] = 0;
     for (u64 row = first; row < end; row += 4, digits += 16) {
-        u32 r[4], v[4];
+        u32 r[4];
         for (u32 k = 0; k < 4; k++) r[k] = row + k < end ? data[(row + k) * width + word] : 0;
-        transpose(r[0], r[1], r[2], r[3], v);
+        const BytePlanes v = byte_planes(r[0], r[1], r[2], r[3]);
         for (u32 k = 0; k < 16; k++) {
             u32 d = digits[k];
-            for (u32 c = 0; c < 4; c++) sums[c][k] = __dp4a((i32)v[c], (i32)d, sums[c][k]);
+            for (u32 c = 0; c < 4; c++) sums[c][k] = __dp4a((i32)v.planes[c], (i32)d, sums[c][k]);
         }
     }
     for (u32 c = 0; c < 4; c++)

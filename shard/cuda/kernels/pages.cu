@@ -20,16 +20,6 @@ extern "C" __global__ void page_columns(const u64* runs, u32 run_cells, u32 shif
     }
 }
 
-// Writes, for each channel, the tokens of `page_count` pages and then the `rows` rows of `own`. The
-// addresses are those of the pages' keys, or of their values.
-extern "C" __global__ void join_pages(const u64* pages, u32 page_count, const i32* own, u32 rows, u64 n, i32* out) {
-    u32 step = gridDim.x * blockDim.x, inherited = page_count << PAGE_LOG;
-    for (u32 i = blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        u32 channel = i / (inherited + rows), token = i % (inherited + rows);
-        out[i] = token < inherited ? ((const short*)pages[token >> PAGE_LOG])[(channel << PAGE_LOG) + token % PAGE_TOKENS] : own[channel * rows + token - inherited];
-    }
-}
-
 // Writes the page that starts at token `first` of a text whose tokens from `inherited` to `end` are the
 // first rows of `keys` and `values`. Earlier ones come from `parent`, and later ones are 0.
 extern "C" __global__ void new_page(const short* parent, const i32* keys, const i32* values, u32 rows, u32 first, u32 inherited, u32 end, u32 n, short* out) {

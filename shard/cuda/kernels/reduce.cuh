@@ -4,6 +4,10 @@
 #define WARP 32u
 #define ALL_LANES 0xffffffffu
 
+// Returns the value of the lane whose number is the lowest five bits of `lane`.
+__device__ __forceinline__ u32 from_lane(u32 v, u32 lane) { return __shfl_sync(ALL_LANES, v, lane); }
+__device__ __forceinline__ QM31 from_lane(QM31 v, u32 lane) { return {from_lane(v.a, lane), from_lane(v.b, lane), from_lane(v.c, lane), from_lane(v.d, lane)}; }
+
 __device__ __forceinline__ QM31 warp_sum(QM31 v) {
     for (u32 step = WARP / 2; step > 0; step >>= 1) {
         QM31 other = QM31{__shfl_down_sync(ALL_LANES, v.a, step), __shfl_down_sync(ALL_LANES, v.b, step),

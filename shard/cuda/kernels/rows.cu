@@ -23,6 +23,19 @@ extern "C" __global__ void fold_int8(const signed char* data, u64 columns, u64 t
     out[slab * columns + column] = QM31{msigned(a), msigned(b), msigned(c), msigned(d)};
 }
 
+// Returns the inner product of `count` base-field values with weights. Each has its own stride.
+__device__ __forceinline__ QM31 base_dot(const u32* values, u64 stride, const QM31* weights, u32 weight_stride, u32 count) {
+    QSum sum = {};
+#pragma unroll 1
+    for (; count >= 8; count -= 8) {
+#pragma unroll
+        for (u32 k = 0; k < 8; k++, values += stride, weights += weight_stride) sum = qwide(*weights, *values, k % 4 ? sum : qease(sum));
+    }
+#pragma unroll 1
+    for (; count > 0; count--, values += stride, weights += weight_stride) qaccumulate(sum, *weights, *values);
+    return qfold(sum);
+}
+
 // Like fold_int8, for base-field elements.
 extern "C" __global__ void fold_base(const u32* data, u64 columns, u64 total_rows, u64 rows, const QM31* weights, u64 stride, QM31* out) {
     u64 per_slab = (columns + blockDim.x - 1) / blockDim.x;
@@ -30,9 +43,7 @@ extern "C" __global__ void fold_base(const u32* data, u64 columns, u64 total_row
     if (column >= columns) return;
     u64 first = slab * rows, end = first + rows < total_rows ? first + rows : total_rows;
     const QM31* w = weights + slab * stride;
-    QM31 sum = qzero();
-    for (u64 row = first; row < end; row++) sum = qadd(sum, qscale(w[row - first], data[row * columns + column]));
-    out[slab * columns + column] = sum;
+    out[slab * columns + column] = base_dot(data + first * columns + column, columns, w, 1, (u32)(end - first));
 }
 
 // Like fold_int8, for extension-field elements.
@@ -78,8 +89,8 @@ extern "C" __global__ void dots_int8(const signed char* data, u64 length, const 
 // Like dots_int8, for base-field elements.
 extern "C" __global__ void dots_base(const u32* data, u64 length, const QM31* weights, QM31* out) {
     SHARED(QM31, shared);
-    QM31 sums[1] = {qzero()};
-    for (u64 i = threadIdx.x; i < length; i += blockDim.x) sums[0] = qadd(sums[0], qscale(weights[i], data[(u64)blockIdx.x * length + i]));
+    u32 count = ((u32)length + blockDim.x - 1 - threadIdx.x) / blockDim.x;
+    QM31 sums[1] = {base_dot(data + blockIdx.x * length + threadIdx.x, blockDim.x, weights + threadIdx.x, blockDim.x, count)};
     block_sums<1>(sums, shared, out + blockIdx.x);
 }
 

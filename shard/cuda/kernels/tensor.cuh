@@ -40,3 +40,12 @@ __device__ __forceinline__ void tensor_add(i32 (&d)[4], const u32 (&a)[4], u32 b
     }
 }
 #endif
+
+// planes[k] has byte k of four words, which is how a fragment packs them.
+struct BytePlanes { u32 planes[4]; };
+
+__device__ __forceinline__ BytePlanes byte_planes(u32 w0, u32 w1, u32 w2, u32 w3) {
+    u32 low01 = __byte_perm(w0, w1, 0x5140), high01 = __byte_perm(w0, w1, 0x7362);
+    u32 low23 = __byte_perm(w2, w3, 0x5140), high23 = __byte_perm(w2, w3, 0x7362);
+    return {{__byte_perm(low01, low23, 0x5410), __byte_perm(low01, low23, 0x7632), __byte_perm(high01, high23, 0x5410), __byte_perm(high01, high23, 0x7632)}};
+}

@@ -28,11 +28,11 @@ const FOLDED_LENGTH_FACTOR: f64 = 2.0;
 
 /// The memory traffic that takes as long as the kernels for a layer of Llama 3 70B with 1,024 tokens,
 /// apart from its matrix products. It is fitted to the cost model's H100 and RTX 4090.
-const LAYER_BYTES: f64 = 3.5e11;
+const LAYER_BYTES: f64 = 1.6e11;
 /// The byte products in that layer's forward passes and folds.
 const LAYER_BYTE_PRODUCTS: f64 = 6e12;
 /// The time for which that layer waits for the host, which a faster GPU does not shorten.
-const LAYER_HOST_SECONDS: f64 = 0.03;
+const LAYER_HOST_SECONDS: f64 = 0.003;
 
 /// Peak rates of a GPU, per second.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]

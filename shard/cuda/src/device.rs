@@ -8,6 +8,7 @@ pub use collective::{Collective, LinkSpeed, Rank, TimeLimits};
 pub use graph::{Call, Graph};
 
 use crate::gpu::turns::Turns;
+use obelysk_shard::kernels::InFlight;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 /// Reason why a device cannot be used, or why an operation on it failed.
@@ -217,6 +218,9 @@ impl DeviceInfo {
 /// earlier work.
 pub const QUEUED_BYTES: usize = 64 << 10;
 
+/// The most shared memory of a block, static and dynamic together. Every supported GPU has this much.
+pub(crate) const MAX_SHARED_BYTES: usize = 64 << 10;
+
 /// A place in a device's memory.
 pub struct Location<'a, D: Device + ?Sized> {
     /// The device.
@@ -393,12 +397,21 @@ pub trait Device: Send + Sync + 'static {
     {
         Ok(None)
     }
+    /// Runs tasks that use this device. One that works while the host goes on gives them several
+    /// threads, whose calls it executes in the order of their arrival.
+    fn run_in_flight(&self, tasks: InFlight<'_>) {
+        tasks.run_in_order();
+    }
     /// Returns the means to make the other handle yield, if this is a [`Self::priority_queue`].
     fn turns(&self) -> Option<Turns> {
         None
     }
     /// Returns the peak bandwidth of the device's memory, if it is known.
     fn memory_bytes_per_second(&self) -> Option<f64> {
+        None
+    }
+    /// Returns the number of the device's multiprocessors, if it is known.
+    fn multiprocessors(&self) -> Option<usize> {
         None
     }
     /// Connects devices for all-reduces in their queues. A device's rank is its index.

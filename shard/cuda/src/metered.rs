@@ -5,6 +5,7 @@ use crate::device::{
     Arg, Call, Collective, Device, DeviceError, DeviceInfo, Graph, LaunchShape, Location, Rank,
 };
 use crate::gpu::turns::Turns;
+use obelysk_shard::kernels::InFlight;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -244,12 +245,25 @@ impl<D: Device> Device for Metered<D> {
         }))
     }
 
+    fn run_in_flight(&self, tasks: InFlight<'_>) {
+        // Another thread's kernels would fall between a call's timing events.
+        if self.is_enabled.load(Ordering::Relaxed) {
+            tasks.run_in_order();
+        } else {
+            self.device.run_in_flight(tasks);
+        }
+    }
+
     fn turns(&self) -> Option<Turns> {
         self.device.turns()
     }
 
     fn memory_bytes_per_second(&self) -> Option<f64> {
         self.device.memory_bytes_per_second()
+    }
+
+    fn multiprocessors(&self) -> Option<usize> {
+        self.device.multiprocessors()
     }
 
     fn connect(devices: &[&Self]) -> Result<Box<dyn Collective>, DeviceError> {

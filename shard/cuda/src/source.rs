@@ -3,69 +3,85 @@
 
 use crate::device::{Arg, DeviceError};
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+/// Names a folder that replaces the built-in kernels, so that tuning one needs no new binary.
+const FOLDER_VARIABLE: &str = "OBELYSK_KERNELS";
+
+/// A file's path in the folder `kernels`, and its text.
+pub(crate) type KernelFile = (&'static str, &'static str);
+
+macro_rules! kernel_files {
+    ($($name:literal),+ $(,)?) => {
+        &[$(($name, include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/kernels/", $name)))),+]
+    };
+}
+pub(crate) use kernel_files;
+
 /// Files in the order in which they are compiled.
-const FILES: &[&str] = &[
-    include_str!("../kernels/prelude.cuh"),
-    include_str!("../kernels/field.cuh"),
-    include_str!("../kernels/reduce.cuh"),
-    include_str!("../kernels/jobs.cuh"),
-    include_str!("../kernels/tensor.cuh"),
-    include_str!("../kernels/tiles.cuh"),
-    include_str!("../kernels/circuit.cuh"),
-    include_str!("../kernels/columns.cuh"),
-    include_str!("../kernels/vector.cu"),
-    include_str!("../kernels/vector_jobs.cu"),
-    include_str!("../kernels/claims.cu"),
-    include_str!("../kernels/sums.cu"),
-    include_str!("../kernels/encode.cu"),
-    include_str!("../kernels/tree.cuh"),
-    include_str!("../kernels/merkle.cu"),
-    include_str!("../kernels/weights.cu"),
-    include_str!("../kernels/rows.cu"),
-    include_str!("../kernels/packed.cu"),
-    include_str!("../kernels/forward.cu"),
-    include_str!("../kernels/symbols.cu"),
-    include_str!("../kernels/cells.cu"),
-    include_str!("../kernels/norm.cu"),
-    include_str!("../kernels/attention.cu"),
-    include_str!("../kernels/int16.cu"),
-    include_str!("../kernels/normaliser.cuh"),
-    include_str!("../kernels/int16_attention.cu"),
-    include_str!("../kernels/attention_products.cu"),
-    include_str!("../kernels/pages.cu"),
-    include_str!("../kernels/features.cu"),
-    include_str!("../kernels/noise.cuh"),
-    include_str!("../kernels/gather.cu"),
-    include_str!("../kernels/experts.cu"),
-    include_str!("../kernels/delta_witness.cu"),
-    include_str!("../kernels/logits.cu"),
-    include_str!("../kernels/key_stream.cu"),
-    include_str!("../kernels/program.cuh"),
-    include_str!("../kernels/count.cu"),
-    include_str!("../kernels/span.cu"),
-    include_str!("../kernels/logup.cu"),
-    include_str!("../kernels/gkr.cu"),
-    include_str!("../kernels/range_checks.cu"),
-    include_str!("../kernels/indices.cu"),
-    include_str!("../kernels/chip.cu"),
-    include_str!("../kernels/ceilings.cu"),
+const FILES: &[KernelFile] = kernel_files![
+    "prelude.cuh",
+    "field.cuh",
+    "reduce.cuh",
+    "transcript.cuh",
+    "jobs.cuh",
+    "tensor.cuh",
+    "tiles.cuh",
+    "matmul.cuh",
+    "circuit.cuh",
+    "columns.cuh",
+    "vector.cu",
+    "vector_jobs.cu",
+    "claims.cu",
+    "sums.cu",
+    "encode.cu",
+    "tree.cuh",
+    "merkle.cu",
+    "weights.cu",
+    "rows.cu",
+    "packed.cu",
+    "forward.cu",
+    "symbols.cu",
+    "cells.cu",
+    "norm.cu",
+    "attention.cu",
+    "int16.cu",
+    "normaliser.cuh",
+    "int16_attention.cu",
+    "softmax.cu",
+    "pages.cu",
+    "attention_products.cu",
+    "features.cu",
+    "noise.cuh",
+    "gather.cu",
+    "experts.cu",
+    "delta_witness.cu",
+    "logits.cu",
+    "key_stream.cu",
+    "program.cuh",
+    "count.cu",
+    "span.cu",
+    "logup.cu",
+    "leaves.cu",
+    "gram.cuh",
+    "gkr.cu",
+    "gkr_rounds.cu",
+    "range_checks.cu",
+    "affine_layers.cu",
+    "indices.cu",
+    "binding.cu",
+    "sum_tables.cu",
+    "layout.cu",
+    "ceilings.cu",
 ];
 
 /// The files of the Poseidon252 module.
-const POSEIDON_FILES: [&str; 4] = [
-    include_str!("../kernels/prelude.cuh"),
-    include_str!("../kernels/tree.cuh"),
-    include_str!("../kernels/felt252.cuh"),
-    include_str!("../kernels/poseidon.cu"),
-];
+const POSEIDON_FILES: &[KernelFile] =
+    kernel_files!["prelude.cuh", "tree.cuh", "felt252.cuh", "poseidon.cu",];
 
 /// The files of the module that lays out gathered weights.
-const TILING_FILES: [&str; 2] = [
-    include_str!("../kernels/prelude.cuh"),
-    include_str!("../kernels/tile_weights.cu"),
-];
+const TILING_FILES: &[KernelFile] = kernel_files!["prelude.cuh", "tile_weights.cu",];
 
 /// Prefix of every kernel declaration.
 const DECLARATION: &str = "extern \"C\" __global__ void ";
@@ -108,18 +124,36 @@ impl ParamKind {
     }
 }
 
+/// Joins files into the source of a module.
+pub(crate) fn assemble(files: &[KernelFile]) -> String {
+    let folder = std::env::var_os(FOLDER_VARIABLE).filter(|folder| !folder.is_empty());
+    assemble_from(folder.map(PathBuf::from).as_deref(), files)
+}
+
+/// A file that is missing from `folder` becomes a line that the compiler refuses and quotes.
+fn assemble_from(folder: Option<&Path>, files: &[KernelFile]) -> String {
+    let text = |&(name, built_in): &KernelFile| {
+        let Some(folder) = folder else {
+            return built_in.to_owned();
+        };
+        std::fs::read_to_string(folder.join(name))
+            .unwrap_or_else(|error| format!("#error {FOLDER_VARIABLE} has no {name}: {error}"))
+    };
+    files.iter().map(text).collect::<Vec<_>>().join("\n")
+}
+
 /// Returns the source of all kernels as one string.
 #[must_use]
 pub fn text() -> &'static str {
     static TEXT: OnceLock<String> = OnceLock::new();
-    TEXT.get_or_init(|| FILES.join("\n"))
+    TEXT.get_or_init(|| assemble(FILES))
 }
 
 /// Returns the source of the Poseidon252 kernels, which are compiled separately on first use.
 #[must_use]
 pub fn poseidon_text() -> &'static str {
     static TEXT: OnceLock<String> = OnceLock::new();
-    TEXT.get_or_init(|| POSEIDON_FILES.join("\n"))
+    TEXT.get_or_init(|| assemble(POSEIDON_FILES))
 }
 
 /// Returns the source of the kernels that lay out generation's weights for proving. They are
@@ -127,7 +161,7 @@ pub fn poseidon_text() -> &'static str {
 #[must_use]
 pub fn tiling_text() -> &'static str {
     static TEXT: OnceLock<String> = OnceLock::new();
-    TEXT.get_or_init(|| TILING_FILES.join("\n"))
+    TEXT.get_or_init(|| assemble(TILING_FILES))
 }
 
 /// Returns the signature of every built-in kernel, by name.
@@ -195,6 +229,17 @@ mod tests {
             ParamKind::U32,
         ];
         assert_eq!(declarations(text), BTreeMap::from([("one", signature)]));
+    }
+
+    #[test]
+    fn folder_replaces_the_built_in_files() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join("one.cu"), "changed").unwrap();
+        let files = [("one.cu", "first"), ("two.cu", "second")];
+        assert_eq!(assemble_from(None, &files), "first\nsecond");
+        let text = assemble_from(Some(folder.path()), &files);
+        let expected = "changed\n#error OBELYSK_KERNELS has no two.cu: ";
+        assert!(text.starts_with(expected), "{text}");
     }
 
     #[test]

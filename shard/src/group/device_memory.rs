@@ -14,18 +14,30 @@ pub(crate) const DEVICE_MEMORY_DIVISOR: usize = 4;
 /// Working memory for one segment, as a multiple of its witness size. The LogUp tree alone takes
 /// up to nine times that size.
 pub(super) const WORKING_MEMORY_FACTOR: usize = 12;
-/// The same if the LogUp tree is computed in tiles. Binding a variable doubles a column's size.
+/// The same if the LogUp tree is computed in tiles.
 const MIN_WORKING_MEMORY_FACTOR: usize = 3;
-/// The same with the smallest tiles. Only the columns of chips are bound, and those are fewer than
-/// half.
+/// The same with the smallest tiles. A sumcheck's bound columns take about half of their size.
 const STARVED_MEMORY_FACTOR: usize = 2;
 /// Working memory per leaf of a tree: a batch of 64 codewords, hash states and nodes.
 const ENCODING_BYTES_PER_LEAF: usize = 448;
+/// Memory for one tree of a link's indexed scores.
+const SCORE_TREE_BYTES: usize = 1 << 30;
 
 /// Returns the most bytes of a model's weights that a device of this size should keep.
 #[must_use]
 pub fn weight_cache_bytes(device_bytes: usize, registered: &Registered) -> usize {
     device_bytes / PipelineSettings::of(registered).weights_divisor
+}
+
+/// Returns the working memory of one span in flight, whose LogUp tree takes `tree_bytes` without tiles.
+pub(super) fn in_flight_bytes(
+    witness_bytes: usize,
+    tree_bytes: usize,
+    log_n: u32,
+    is_link: bool,
+) -> usize {
+    let trees = tree_bytes + usize::from(is_link) * SCORE_TREE_BYTES;
+    (MIN_WORKING_MEMORY_FACTOR * witness_bytes + trees).max(ENCODING_BYTES_PER_LEAF << log_n)
 }
 
 /// The device memory that the next step of a span needs.
@@ -54,14 +66,6 @@ impl SpanNeeds {
     /// Returns whether the step might not fit even if all other weights are evicted.
     pub(crate) fn is_starved(&self, available: usize) -> bool {
         self.remainder(available, STARVED_MEMORY_FACTOR) == 0
-    }
-
-    /// Returns how much of `free` bytes the next span's LogUp tree may take while this span is
-    /// finished. That memory cannot be evicted, so this leaves twice the least working memory, and
-    /// room to load all of the group's weights.
-    pub(crate) fn spare_bytes(&self, free: usize) -> usize {
-        self.remainder(free, 2 * MIN_WORKING_MEMORY_FACTOR)
-            .saturating_sub(self.weight_bytes)
     }
 
     /// Returns the bytes of weights that may stay. Those of other groups stay only if the lookups

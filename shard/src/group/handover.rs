@@ -35,10 +35,25 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         input: &PublicInput,
         state: HiddenState<B>,
     ) -> Result<HiddenState<B>, JobError> {
-        create_pipelines(self, input, assign(self.group.spans(), 1, &self.memory))
-            .first_mut()
-            .ok_or(JobError::Place)?
-            .forward(input, state)
+        let assigned = assign(self.group.spans(), 1, &self.memory);
+        let mut pipelines = create_pipelines(self, input, assigned);
+        let pipeline = pipelines.first_mut().ok_or(JobError::Place)?;
+        self.prebuilding(input, || pipeline.forward(input, state))
+    }
+
+    /// Runs `work`, and meanwhile builds the circuits of the group's later spans and of the next
+    /// group, because a GPU computes a witness faster than one core builds its circuit. A node does not
+    /// know its next group, and expects the one that follows in the model.
+    pub(super) fn prebuilding<T>(&self, input: &PublicInput, work: impl FnOnce() -> T) -> T {
+        let [device] = self.devices else {
+            return work();
+        };
+        let text = self.job_input(input).text();
+        let layout = self.registration.layout_of(text);
+        let next = (self.next_group).or(layout.groups().get(self.group.index() + 1));
+        let later = self.group.spans().iter().skip(1);
+        let spans = later.chain(next.into_iter().flat_map(Group::spans));
+        device.model.prebuilding(device.backend, text, spans, work)
     }
 
     /// Waits for the group's input. Until it arrives, a GPU loads the weights that fit, so that

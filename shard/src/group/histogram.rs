@@ -1,6 +1,6 @@
 //! Commits to the histogram of a span's indexed scores, and retains it for the group's opening.
 
-use super::state::commit_oracles;
+use super::value_tree::ValueTreeBuilder;
 use crate::job::Backend;
 use crate::kernels::CodeShape;
 use crate::prover::commitment::CommittedValues;
@@ -27,7 +27,8 @@ impl CommittedHistogram {
         let plane = |plane: usize| rows.iter().map(move |row| row.to_m31_array()[plane]);
         let cells: Vec<M31> = (0..PLANES).flat_map(plane).collect();
         let oracle = std::iter::once_with(|| lay_out(backend, code, &cells));
-        let tree = Arc::new(commit_oracles::<S, B>(backend, code, oracle));
+        let builder = ValueTreeBuilder::from_oracles::<S>(backend, code, oracle);
+        let tree = Arc::new(builder.finish_resident::<S>(backend));
         Self { cells, code, tree }
     }
 
@@ -46,7 +47,6 @@ impl CommittedHistogram {
 
 fn lay_out<B: Backend>(backend: &B, code: CodeShape, planes: &[M31]) -> CommittedValues<B> {
     let rows = planes.len().div_ceil(1 << code.h);
-    let mut cells = crate::zeroed::vec(rows << code.h);
-    cells[..planes.len()].copy_from_slice(planes);
-    CommittedValues::in_joint_tree(code, backend.base(cells), rows, None)
+    let cells = backend.padded_base(planes, rows << code.h);
+    CommittedValues::in_joint_tree(code, cells, rows, None)
 }

@@ -29,13 +29,18 @@ impl<S: HashSuite, B: Backend> GroupProver<'_, S, B> {
 
     /// Estimates the memory for proving the group, given its largest witness and span of weights.
     pub(super) fn working_bytes(&self, witness_bytes: usize, weight_bytes: usize) -> usize {
-        let row_bytes = size_of::<QM31>() << self.registration.descriptor.row_log();
-        // A link adds those of its state and of its parent's.
-        let folded_rows = FOLDED_ROWS << usize::from(self.link.is_some());
         WITNESS_COPIES * witness_bytes
             + (LOGUP_FACTOR * witness_bytes).min(LOGUP_BYTES)
             + WEIGHT_COPIES * weight_bytes
-            + folded_rows * self.group.spans().len() * row_bytes
+            + self.folded_bytes()
+    }
+
+    /// Returns the size of the folded rows that the group's spans leave for its opening.
+    pub(super) fn folded_bytes(&self) -> usize {
+        let row_bytes = size_of::<QM31>() << self.registration.descriptor.row_log();
+        // A link adds those of its state and of its parent's.
+        let folded_rows = FOLDED_ROWS << usize::from(self.link.is_some());
+        folded_rows * self.group.spans().len() * row_bytes
     }
 }
 

@@ -303,7 +303,7 @@ impl<'a, B: Backend> Masking<'a, B> {
             builder.push::<S>(backend, SpanParts::of::<S>(backend, &witness.values));
         };
         let masked = self.commit_segments(prover, input, input_state, on_output, phases, add)?;
-        let values = phases.time("commit", || builder.finish_group::<S>(backend));
+        let values = phases.time("commit", || builder.finish_resident::<S>(backend));
         Ok((masked, SharedTrees::Group(GroupTrees { weights, values })))
     }
 

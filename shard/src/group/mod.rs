@@ -12,6 +12,7 @@ pub(crate) mod device_memory;
 mod handover;
 pub(crate) mod histogram;
 mod host_memory;
+mod in_flight;
 pub(crate) mod masking;
 pub(crate) mod opening;
 mod phases;
@@ -285,7 +286,9 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         let mut pipelines = create_pipelines(self, input, assigned);
 
         let (trees, phases) = match self.registration.ungrouped() {
-            None => self.commit_spans(&mut pipelines, input, states, on_output)?,
+            None => self.prebuilding(input, || {
+                self.commit_spans(&mut pipelines, input, states, on_output)
+            })?,
             Some(format) => {
                 ungrouped::group::commit(format, self, &mut pipelines, input, states, on_output)?
             }
@@ -332,7 +335,9 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         let mut phases = Phases::default();
         phases.merge_slowest(pipelines.iter().map(|pipeline| &pipeline.phases));
         let builder = filled.try_recv().expect("no device has failed");
-        let values = phases.time("commit", || builder.finish_group::<S>(self.last_backend()));
+        let values = phases.time("commit", || {
+            builder.finish_resident::<S>(self.last_backend())
+        });
         phases.time("commit", || self.commit_state());
         Ok((SharedTrees::Group(GroupTrees { weights, values }), phases))
     }

@@ -10,6 +10,7 @@ use super::state::load_oracles;
 use super::stored_state::StoredState;
 use super::value_tree::ValueTreeRelay;
 use super::{GroupProver, HiddenState};
+use crate::hidden_state::state_len;
 use crate::job::{
     self, Backend, CachedSegment, Committed, Fork, JobError, JobInput, LoadedModel, NextSpan,
     Reduction, SegmentClaims, TreeSource, WitnessMemo,
@@ -61,8 +62,10 @@ pub(crate) struct AssignedSpan<B: Backend> {
     pub(super) witness_bytes: usize,
     /// The host memory that is retained for the span.
     pub(super) claim: MemoryClaim,
-    /// The span's input hidden state.
+    /// The span's input hidden state. It is empty while only `backend_with_input` has the state.
     input_state: StoredState,
+    /// The size of that state.
+    input_bytes: usize,
     /// A handle to the device's backend that has the input state in device memory.
     backend_with_input: Option<B>,
     /// A handle that retains what makes the witness quick to compute again. `backend_with_input` is
@@ -108,6 +111,7 @@ pub(crate) fn assign<B: Backend>(
         witness_bytes: 0,
         claim: memory.claim(MemoryUse::Witnesses, 0),
         input_state: StoredState::Whole(Arc::default()),
+        input_bytes: 0,
         backend_with_input: None,
         retaining_backend: None,
         cached: None,
@@ -240,15 +244,28 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         Some(free + self.model.cached_tile_bytes())
     }
 
-    /// Returns the needs of the span at `index`, if this device plans its memory.
-    fn needs(&mut self, index: usize, input: &PublicInput) -> Option<SpanNeeds> {
-        self.available_bytes()?;
+    /// Returns the size of the weights of this device's spans.
+    pub(super) fn weight_bytes(&self) -> usize {
         let mut weights: Vec<_> = (self.spans.iter())
             .map(|assigned| job::registered_span(self.layout, &assigned.span))
             .collect();
         // The passes of a layer share its weights.
         weights.dedup();
-        let weight_bytes: usize = weights.iter().map(|span| self.model.tile_bytes(span)).sum();
+        weights.iter().map(|span| self.model.tile_bytes(span)).sum()
+    }
+
+    /// Returns whether a span may leave its output on a GPU, where the next span reads it. Every pass
+    /// of a long text has the whole text's state, so those states go to the host.
+    fn may_hold_output(&self) -> bool {
+        self.settings.plans_memory
+            && self.layout.passes() == 1
+            && self.prover.registration.descriptor.int16().is_some()
+    }
+
+    /// Returns the needs of the span at `index`, if this device plans its memory.
+    fn needs(&mut self, index: usize, input: &PublicInput) -> Option<SpanNeeds> {
+        self.available_bytes()?;
+        let weight_bytes = self.weight_bytes();
         let assigned = &mut self.spans[index];
         if assigned.witness_bytes == 0 {
             assigned.witness_bytes =
@@ -318,6 +335,9 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 .on_device
                 .and_then(|state| self.backend.receiving(&state));
             let backend = with_input.as_ref().unwrap_or(self.backend);
+            let is_held = self.may_hold_output() && !self.ends_group(index);
+            let holding = backend.holding_output().filter(|_| is_held);
+            let backend = holding.as_ref().unwrap_or(backend);
             let job = self.prover.job_input(input);
             let run = || job::span_output(backend, self.model, job, span.clone(), &state.values);
             let next_span = self.next_span(index + 1);
@@ -436,14 +456,19 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             .or_else(|| self.next_group_span(true));
         let all_bytes = self.spans.len() * self.spans[index].witness_bytes;
         let may_be_evicted = all_bytes > self.cache_budget();
+        let is_held = self.may_hold_output() && !ends_group && self.prover.devices.len() == 1;
+        let descriptor = &self.prover.registration.descriptor;
         let assigned = &mut self.spans[index];
         assigned.input_state = StoredState::Whole(state.values);
+        assigned.input_bytes = size_of::<i32>() * state_len(descriptor, input, assigned.span.start);
         assigned.retaining_backend = self.backend.retaining().filter(|_| may_be_evicted);
         assigned.backend_with_input = state
             .on_device
             .and_then(|state| assigned.backend(self.backend).receiving(&state));
         let mut memo = WitnessMemo::default();
         let backend = assigned.backend(self.backend);
+        let holding = backend.holding_output().filter(|_| is_held);
+        let backend = holding.as_ref().unwrap_or(backend);
         let model = self.model;
         let job_input = self.prover.job_input(input);
         let run_commit = || {
@@ -601,124 +626,69 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let backend = self.backend;
         let model = self.model;
         let input = &statement.input;
+        let prove = |backend: &B, segment, committed: &mut Committed<B>, phases: &mut Phases| {
+            committed.set_tree_root(value_root);
+            let seeds = ForkSeeds::new(*seed);
+            phases.time("prove", || {
+                job::prove_forked(backend, model, statement, seeds, segment, committed)
+            })
+        };
+        if let Some(flight) = self.plan_flight() {
+            let job_input = self.prover.job_input(input);
+            let settings = self.settings;
+            let progress = self.prover.progress;
+            let reduced = self.run_in_flight(flight, |backend, assigned, phases| {
+                let segment = assigned.span.start;
+                let prove = |committed: &mut Committed<B>, phases: &mut Phases| {
+                    prove(backend, segment, committed, phases)
+                };
+                let span = assigned.reduce(backend, model, job_input, settings, phases, prove)?;
+                progress(assigned.span.len());
+                Ok(span)
+            })?;
+            self.evict_to_budget(self.spans.len() - 1);
+            return Ok(reduced);
+        }
         let order = self.head_first();
         let mut reduced = Vec::new();
-        let mut next_started = None;
         for (step, &index) in order.iter().enumerate() {
             let next = order.get(step + 1).copied();
-            // A span starts early only if it has room, but its witness may have been evicted since.
-            let started = next_started
-                .take()
-                .filter(|_| self.spans[index].cached.is_some());
-            if started.is_none() {
-                self.make_room(index, input);
-            }
-            let needs = self.needs(index, input);
-            let next_needs = next.and_then(|next| self.needs(next, input));
+            self.make_room(index, input);
             let segment = self.spans[index].span.start;
-            let span = self.reduce_span(index, next, input, |committed, following, phases| {
-                let mut start_next = || {
-                    if let Some(following) = following
-                        && let Some(CachedSegment::Ready(witness)) = &following.cached
-                        && let Some((needs, free)) = needs.as_ref().zip(backend.free_memory())
-                        && let Some(next_needs) = &next_needs
-                    {
-                        let segment = following.span.start;
-                        let bytes = needs.spare_bytes(free).min(next_needs.spare_bytes(free));
-                        next_started = job::start_early(
-                            backend, model, statement, seed, segment, witness, bytes,
-                        );
-                    }
-                };
-                committed.set_tree_root(value_root);
-                let seeds = ForkSeeds::new(*seed);
-                phases.time("prove", || {
-                    job::prove_forked(
-                        backend,
-                        model,
-                        statement,
-                        seeds,
-                        segment,
-                        committed,
-                        started,
-                        &mut start_next,
-                    )
-                })
-            })?;
-            reduced.push(span);
+            reduced.push(self.reduce_span(index, next, input, |committed, phases| {
+                prove(backend, segment, committed, phases)
+            })?);
         }
         reduced.rotate_left(self.moved_spans);
         Ok(reduced)
     }
 
-    /// Proves the claims of the span at `index` with `prove`, and reduces them to one folded row
-    /// for each oracle. The span at `next` is prepared meanwhile, and `prove` receives it if it
-    /// follows this one in the model.
+    /// Runs [`AssignedSpan::reduce`] for the span at `index`, and meanwhile prepares the span at `next`.
     pub(crate) fn reduce_span(
         &mut self,
         index: usize,
         next: Option<usize>,
         input: &PublicInput,
-        prove: impl FnOnce(
-            &mut Committed<B>,
-            Option<&AssignedSpan<B>>,
-            &mut Phases,
-        ) -> Result<(SegmentClaims, Fork<S>), JobError>,
+        prove: impl FnOnce(&mut Committed<B>, &mut Phases) -> Result<(SegmentClaims, Fork<S>), JobError>,
     ) -> Result<ReducedSpan<B>, JobError> {
         let backend = self.backend;
         let model = self.model;
         let settings = self.settings;
         let job_input = self.prover.job_input(input);
         let next_span = next.and_then(|next| self.next_span(next));
-        let (earlier, later) = self.spans.split_at_mut(index + 1);
-        let following = later.first().filter(|_| next == Some(index + 1));
-        let assigned = &mut earlier[index];
+        let assigned = &mut self.spans[index];
         let span = assigned.span.clone();
         let phases = &mut self.phases;
-        let mut histogram = None;
-        let prove_and_reduce = || -> Result<_, JobError> {
-            let mut committed =
-                assigned.take_or_recompute(backend, model, job_input, settings, phases)?;
-            let (claims, mut fork) = prove(&mut committed, following, phases)?;
-            (histogram, assigned.histogram) = fork.histogram.take().unzip();
-            let run_reduce = || {
-                let descriptor = &model.registered.descriptor;
-                let states = assigned.link_oracles(backend, descriptor, job_input);
-                job::reduce_in_fork(backend, model, &committed, &states, fork)
-            };
-            let reduction = phases.time("open", run_reduce)?;
-            Ok((committed, claims, reduction))
-        };
-        let (mut committed, claims, reduction) = model.preparing(
-            backend,
-            job_input.text(),
-            &span,
-            next_span,
-            prove_and_reduce,
-        )?;
-        let Reduction {
-            rows,
-            closing,
-            segment,
-            words: weight_codewords,
-        } = reduction;
-        assigned.weight_codewords = weight_codewords;
-        committed.drop_columns();
+        let reduce = || assigned.reduce(backend, model, job_input, settings, phases, prove);
+        let reduced = model.preparing(backend, job_input.text(), &span, next_span, reduce)?;
         // The folded rows take the place of the tiles, which are quick to lay out again for the
         // queries. Those begin with the last span, which therefore retains its tiles.
         if settings.evicts_tiles && backend.own_memory().is_none() && next.is_some() {
             model.evict_span(job::registered_span(self.layout, &span));
         }
-        assigned.cached = Some(CachedSegment::Ready(committed));
         self.evict_to_budget(index);
         (self.prover.progress)(span.len());
-        Ok(ReducedSpan {
-            claims,
-            histogram,
-            rows,
-            closing,
-            folded: segment,
-        })
+        Ok(reduced)
     }
 
     /// Returns the queried symbols of this device's spans; `open_group` adds the Merkle paths. It starts
@@ -732,6 +702,30 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let model = self.model;
         let job_input = self.prover.job_input(input);
         let cached = model.cached_symbols(backend, self.prover.group.index(), positions);
+        let settings = self.settings;
+        let answer = |backend: &B, assigned: &mut AssignedSpan<B>, phases: &mut Phases| {
+            assigned.memo.mark_proved();
+            let committed =
+                assigned.take_or_recompute(backend, model, job_input, settings, phases)?;
+            let codewords = assigned.weight_codewords.as_ref();
+            let mut symbols = job::answer_at(
+                backend,
+                model,
+                &committed,
+                codewords,
+                cached.as_ref(),
+                positions,
+            )?;
+            let registered = &model.registered;
+            let states = assigned.link_oracles(backend, &registered.descriptor, job_input);
+            let states: Vec<_> = states.iter().map(|it| it as &dyn Oracle<B>).collect();
+            let params = registered.opening();
+            symbols.extend(answer_oracles(backend, &params, &states, positions.wide()));
+            Ok::<_, JobError>(symbols)
+        };
+        if let Some(flight) = self.plan_flight() {
+            return self.run_in_flight(flight, answer);
+        }
         let mut trees = Vec::new();
         let mut order: Vec<usize> = (0..self.spans.len()).rev().collect();
         order.rotate_left(self.moved_spans);
@@ -748,33 +742,9 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 None => self.next_group_span(false),
             };
             let assigned = &mut self.spans[index];
-            assigned.memo.mark_proved();
             let span = assigned.span.clone();
-            let answer = || {
-                let committed = assigned.take_or_recompute(
-                    backend,
-                    model,
-                    job_input,
-                    self.settings,
-                    &mut self.phases,
-                )?;
-                let codewords = assigned.weight_codewords.as_ref();
-                let mut symbols = job::answer_at(
-                    backend,
-                    model,
-                    &committed,
-                    codewords,
-                    cached.as_ref(),
-                    positions,
-                )?;
-                let registered = &model.registered;
-                let states = assigned.link_oracles(backend, &registered.descriptor, job_input);
-                let states: Vec<_> = states.iter().map(|it| it as &dyn Oracle<B>).collect();
-                let params = registered.opening();
-                symbols.extend(answer_oracles(backend, &params, &states, positions.wide()));
-                Ok::<_, JobError>(symbols)
-            };
-            trees.push(model.preparing(backend, job_input.text(), &span, next_span, answer)?);
+            let run = || answer(backend, assigned, &mut self.phases);
+            trees.push(model.preparing(backend, job_input.text(), &span, next_span, run)?);
             // The next span's tiles can then take the same memory.
             if self.settings.evicts_tiles
                 && backend.own_memory().is_none()
@@ -797,6 +767,42 @@ impl<B: Backend> AssignedSpan<B> {
         (self.span.start == segment).then(|| self.input_state.values())
     }
 
+    /// Proves the span's claims with `prove`, and reduces them to one folded row for each oracle.
+    fn reduce<S: HashSuite>(
+        &mut self,
+        backend: &B,
+        model: &LoadedModel<S, B>,
+        input: JobInput<'_>,
+        settings: PipelineSettings,
+        phases: &mut Phases,
+        prove: impl FnOnce(&mut Committed<B>, &mut Phases) -> Result<(SegmentClaims, Fork<S>), JobError>,
+    ) -> Result<ReducedSpan<B>, JobError> {
+        let mut committed = self.take_or_recompute(backend, model, input, settings, phases)?;
+        let (claims, mut fork) = prove(&mut committed, phases)?;
+        let histogram;
+        (histogram, self.histogram) = fork.histogram.take().unzip();
+        let run_reduce = || {
+            let states = self.link_oracles(backend, &model.registered.descriptor, input);
+            job::reduce_in_fork(backend, model, &committed, &states, fork)
+        };
+        let Reduction {
+            rows,
+            closing,
+            segment,
+            words,
+        } = phases.time("open", run_reduce)?;
+        self.weight_codewords = words;
+        committed.drop_columns();
+        self.cached = Some(CachedSegment::Ready(committed));
+        Ok(ReducedSpan {
+            claims,
+            histogram,
+            rows,
+            closing,
+            folded: segment,
+        })
+    }
+
     /// Returns the rows of the oracles that only a link has: its states, and then any histogram.
     fn link_oracles(
         &self,
@@ -817,12 +823,7 @@ impl<B: Backend> AssignedSpan<B> {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        let state_bytes = if self.backend_with_input.is_some() {
-            size_of::<i32>() * self.input_state.len()
-        } else {
-            0
-        };
-        state_bytes
+        usize::from(self.backend_with_input.is_some()) * self.input_bytes
             + self.memo.bytes()
             + self.histogram.as_ref().map_or(0, CommittedHistogram::bytes)
             + self.retaining_backend.as_ref().map_or(0, B::retained_bytes)
@@ -857,13 +858,23 @@ impl<B: Backend> AssignedSpan<B> {
     fn evict_retained(&mut self) {
         self.evict_memo();
         if self.retaining_backend.take().is_some() {
-            self.backend_with_input = None;
+            self.evict_input();
         }
     }
 
     fn evict_tree(&mut self) {
         self.tree = None;
-        self.backend_with_input = None;
+        self.evict_input();
+    }
+
+    /// Frees the device's copy of the input state. It is downloaded first if the host has none.
+    fn evict_input(&mut self) {
+        if let Some(backend) = self.backend_with_input.take()
+            && matches!(&self.input_state, StoredState::Whole(values) if values.is_empty())
+            && let Some(values) = backend.received_state()
+        {
+            self.input_state = StoredState::Whole(Arc::new(values));
+        }
     }
 
     /// Takes the segment's committed witness from the cache, or recomputes it if it was evicted.
@@ -886,6 +897,10 @@ impl<B: Backend> AssignedSpan<B> {
         };
         let mut memo = std::mem::take(&mut self.memo);
         let backend = self.backend(backend);
+        // Nothing reads the output again.
+        let is_int16 = model.registered.descriptor.int16().is_some();
+        let holding = (backend.holding_output()).filter(|_| is_int16 && settings.plans_memory);
+        let backend = holding.as_ref().unwrap_or(backend);
         let committed = phases.time(RECOMMIT_PHASE, || {
             job::commit_with_tree(
                 backend,

@@ -2,13 +2,11 @@
 //!
 //! Their 16-bit pages are all that is retained. Committed rows are laid out when a step reads them.
 
-use super::value_tree::{SpanParts, ValueTreeBuilder};
+use super::value_tree::ValueTreeBuilder;
 use crate::job::{Backend, LinkRun};
 use crate::kernels::layer::state_row_count;
-use crate::kernels::{CodeShape, CommitKernels};
 use crate::prover::commitment::CommittedValues;
 use crate::prover::group_tree::GroupTree;
-use crate::prover::joint_tree::JointTree;
 use crate::registration::code_shape;
 use obelysk_model::infer::int16::LayerState;
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -35,30 +33,8 @@ pub(crate) fn commit_layers<S: HashSuite, B: Backend>(
     layers: &[&LayerState],
 ) -> Option<GroupTree> {
     let oracles = layers.iter().map(|&it| lay_out(backend, descriptor, &[it]));
-    (!layers.is_empty()).then(|| commit_oracles::<S, B>(backend, code_shape(descriptor), oracles))
-}
-
-/// Returns the joint tree with one part for each oracle. There must be at least one.
-pub(super) fn commit_oracles<S: HashSuite, B: Backend>(
-    backend: &B,
-    code: CodeShape,
-    oracles: impl ExactSizeIterator<Item = CommittedValues<B>> + Clone,
-) -> GroupTree {
-    let _span = tracing::info_span!("encode").entered();
-    // The CPU hashes all oracles in one pass. A GPU holds one at a time.
-    if backend.own_memory().is_none() {
-        let oracles: Vec<_> = oracles.clone().collect();
-        let rows: Vec<&<B as CommitKernels>::Base> =
-            oracles.iter().map(CommittedValues::values).collect();
-        if let Some(tree) = backend.pruned_joint_tree::<S>(&rows, code) {
-            return GroupTree::from_upper(JointTree::in_memory(tree));
-        }
-    }
-    let mut builder = ValueTreeBuilder::new(code.log_n(), oracles.len());
-    for oracle in oracles {
-        builder.push::<S>(backend, SpanParts::of::<S>(backend, &oracle));
-    }
-    builder.finish_group::<S>(backend)
+    let builder = || ValueTreeBuilder::from_oracles::<S>(backend, code_shape(descriptor), oracles);
+    (!layers.is_empty()).then(|| builder().finish_group::<S>(backend))
 }
 
 /// Returns the rows of a span's oracles of keys and values.

@@ -22,13 +22,6 @@ impl StoredState {
         }
     }
 
-    pub(crate) fn len(&self) -> usize {
-        match self {
-            Self::Whole(values) => values.len(),
-            Self::Runs(runs) => runs.iter().map(|run| run.len()).sum(),
-        }
-    }
-
     /// Splits the state into runs, and shares those that `earlier` has at the same position.
     pub(crate) fn share_with(&mut self, earlier: &Self) {
         let earlier = match earlier {

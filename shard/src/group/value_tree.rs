@@ -53,6 +53,29 @@ impl<B: CommitKernels> ValueTreeBuilder<B> {
         }
     }
 
+    /// Starts a tree with one part for each oracle, and adds them all. There must be at least one.
+    pub(super) fn from_oracles<S: HashSuite>(
+        backend: &B,
+        code: CodeShape,
+        oracles: impl ExactSizeIterator<Item = CommittedValues<B>> + Clone,
+    ) -> Self {
+        let _span = tracing::info_span!("encode").entered();
+        let mut builder = Self::new(code.log_n(), oracles.len());
+        // The CPU hashes all oracles in one pass. A GPU holds one at a time.
+        if backend.own_memory().is_none() {
+            let oracles: Vec<_> = oracles.clone().collect();
+            let rows: Vec<_> = oracles.iter().map(CommittedValues::values).collect();
+            let tree = backend.pruned_joint_tree::<S>(&rows, code);
+            builder.group_tree = tree.map(|it| GroupTree::from_upper(JointTree::in_memory(it)));
+        }
+        if builder.group_tree.is_none() {
+            for oracle in oracles {
+                builder.push::<S>(backend, SpanParts::of::<S>(backend, &oracle));
+            }
+        }
+        builder
+    }
+
     /// Adds the next span, whose parts `backend` has computed.
     pub(crate) fn push<S: HashSuite>(&mut self, backend: &B, parts: SpanParts<B>) {
         let _span = tracing::info_span!("encode").entered();
@@ -91,6 +114,19 @@ impl<B: CommitKernels> ValueTreeBuilder<B> {
             Some(builder) => builder.finish_group(),
             None => GroupTree::from_upper(self.download::<S>(backend, level)),
         }
+    }
+
+    /// Like [`Self::finish_group`], for a tree that only this proof reads, and that may therefore
+    /// stay on the GPU.
+    pub(crate) fn finish_resident<S: HashSuite>(self, backend: &B) -> GroupTree {
+        let states = self.on_device.as_ref();
+        let resident = tracing::info_span!("encode").in_scope(|| {
+            let states = states.filter(|_| self.absorbed == self.part_count)?;
+            let kernels = backend.joint_tree_kernels::<S>()?;
+            let upper = kernels.resident_from(states, pruned_levels(self.log_n))?;
+            Some(GroupTree::from_resident(upper, self.log_n))
+        });
+        resident.unwrap_or_else(|| self.finish_group::<S>(backend))
     }
 
     fn download<S: HashSuite>(self, backend: &B, level: u32) -> JointTree {

@@ -1,5 +1,5 @@
-//! Keeps a backend with its own memory from waiting while the host builds circuits. A segment's
-//! circuit is built while the previous segment is committed, and is retained for the proof.
+//! Keeps a backend with its own memory from waiting while the host builds circuits. They are built
+//! on other threads while earlier spans are committed, and are retained for the proof.
 
 use super::{Backend, Committed, JobInput, LoadedModel, run};
 use obelysk_protocol::circuit::continued::{Prefix, Text};
@@ -14,7 +14,12 @@ use obelysk_protocol::verifier::registered::Registered;
 use std::borrow::Cow;
 use std::ops::Range;
 use std::panic::resume_unwind;
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// The most spans whose circuits are built at once: those of two usual groups.
+const MAX_BUILT_SPANS: usize = 12;
+/// The most spans whose circuits are remembered, for jobs that take turns.
+const MAX_PREBUILT_SPANS: usize = 4 * MAX_BUILT_SPANS;
 
 /// The circuit that a segment's kernels fill, and its shortened form if the last block is short.
 pub(super) struct SegmentCircuit {
@@ -28,37 +33,44 @@ impl SegmentCircuit {
     }
 }
 
+/// A span's circuits, unless they were taken. It is locked while they are built.
+type CircuitSlot = Arc<Mutex<Option<Vec<SegmentCircuit>>>>;
+
 /// The circuits of a span's segments, built before the span needed them.
 pub(super) struct PrebuiltCircuits {
     input: PublicInput,
     prefix: Option<Prefix>,
     span: Range<usize>,
-    circuits: Vec<SegmentCircuit>,
+    circuits: CircuitSlot,
 }
 
 impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
-    /// Runs `work`, and meanwhile builds the circuits of span `next` on a second thread. A CPU
-    /// backend has no idle core for that, so it only runs `work`.
+    /// Runs `work`, and meanwhile builds the circuits of each span in `next` on a thread of its own. A
+    /// CPU backend has no idle core for that, so it only runs `work`.
     ///
-    /// Errors are ignored here, because the next segment meets and reports them.
-    pub(super) fn prebuilding<T>(
+    /// Errors are ignored here, because the spans meet and report them.
+    pub(crate) fn prebuilding<'a, T>(
         &self,
         backend: &B,
         text: Text<'_>,
-        next: Option<&Range<usize>>,
+        next: impl IntoIterator<Item = &'a Range<usize>>,
         work: impl FnOnce() -> T,
     ) -> T {
-        let Some(span) = next.filter(|_| backend.own_memory().is_some()) else {
+        if backend.own_memory().is_none() {
             return work();
-        };
-        let build = || self.build_circuits(text, span);
+        }
         std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().spawn_scoped(scope, build);
+            let start = |span: &Range<usize>| {
+                let span = span.clone();
+                let build = move || self.with_circuits(text, &span, |_| ());
+                std::thread::Builder::new().spawn_scoped(scope, build).ok()
+            };
+            let spans = next.into_iter().take(MAX_BUILT_SPANS);
+            let threads: Vec<_> = spans.filter_map(start).collect();
             let result = work();
-            let circuits = thread
-                .ok()
-                .and_then(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)));
-            self.store_prebuilt(text, span, circuits);
+            for thread in threads {
+                thread.join().unwrap_or_else(|panic| resume_unwind(panic));
+            }
             result
         })
     }
@@ -69,28 +81,37 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         text: Text<'_>,
         span: &Range<usize>,
     ) -> Option<Vec<SegmentCircuit>> {
-        let prebuilt = self.lock_prebuilt().take_if(|prebuilt| {
-            prebuilt.span == *span
-                && prebuilt.input == *text.input
-                && prebuilt.prefix.as_ref() == text.prefix
-        });
-        prebuilt
-            .map(|prebuilt| prebuilt.circuits)
-            .or_else(|| self.build_circuits(text, span))
+        self.with_circuits(text, span, Option::take)
     }
 
     /// Bounds the size of a span's witness before it is computed, and keeps its circuits for that.
     pub(crate) fn witness_bytes(&self, job: JobInput<'_>, span: &Range<usize>) -> usize {
-        let circuits = self.take_circuits(job.text(), span);
         let cells = |circuit: &Circuit| -> usize {
             let columns = circuit.columns.iter().map(|column| column.log_size);
             let sums = circuit.sums.iter().map(|sum| sum.log_size);
             columns.chain(sums).map(|log_size| 1 << log_size).sum()
         };
         // A shortened witness is smaller, and replaces the whole one.
-        let cells: usize = circuits.iter().flatten().map(|c| cells(&c.whole)).sum();
-        self.store_prebuilt(job.text(), span, circuits);
+        let cells: usize = self.with_circuits(job.text(), span, |circuits| {
+            circuits.iter().flatten().map(|c| cells(&c.whole)).sum()
+        });
         size_of::<M31>() * cells
+    }
+
+    /// Passes a span's circuits to `read`. It builds them, unless another thread has done so or is at it.
+    fn with_circuits<T>(
+        &self,
+        text: Text<'_>,
+        span: &Range<usize>,
+        read: impl FnOnce(&mut Option<Vec<SegmentCircuit>>) -> T,
+    ) -> T {
+        let slot = self.circuit_slot(text, span);
+        // A poisoned lock is harmless, because only complete circuits are stored.
+        let mut circuits = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        if circuits.is_none() {
+            *circuits = self.build_circuits(text, span);
+        }
+        read(&mut circuits)
     }
 
     fn build_circuits(&self, text: Text<'_>, span: &Range<usize>) -> Option<Vec<SegmentCircuit>> {
@@ -108,23 +129,24 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         span.clone().map(build).collect()
     }
 
-    fn store_prebuilt(
-        &self,
-        text: Text<'_>,
-        span: &Range<usize>,
-        circuits: Option<Vec<SegmentCircuit>>,
-    ) {
-        *self.lock_prebuilt() = circuits.map(|circuits| PrebuiltCircuits {
+    fn circuit_slot(&self, text: Text<'_>, span: &Range<usize>) -> CircuitSlot {
+        let mut prebuilt = self.prebuilt.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = prebuilt.iter().find(|known| {
+            known.span == *span
+                && known.input == *text.input
+                && known.prefix.as_ref() == text.prefix
+        }) {
+            return known.circuits.clone();
+        }
+        let circuits = CircuitSlot::default();
+        prebuilt.truncate(MAX_PREBUILT_SPANS - 1);
+        prebuilt.push_front(PrebuiltCircuits {
             input: text.input.clone(),
             prefix: text.prefix.cloned(),
             span: span.clone(),
-            circuits,
+            circuits: circuits.clone(),
         });
-    }
-
-    fn lock_prebuilt(&self) -> MutexGuard<'_, Option<PrebuiltCircuits>> {
-        // A poisoned lock is harmless, because only complete circuits are stored.
-        self.prebuilt.lock().unwrap_or_else(PoisonError::into_inner)
+        circuits
     }
 }
 

@@ -30,7 +30,7 @@ pub struct Committed<B: Backend> {
     /// Whether the segment has claims on the model's committed function tables.
     pub(super) uses_function_tables: bool,
     /// The circuit from which the witness was computed, if the proof can reuse it.
-    pub(super) retained_circuit: Option<Box<Circuit>>,
+    pub(crate) retained_circuit: Option<Box<Circuit>>,
     /// The point at which the weight tiles will be opened and their evaluations at that point. Set
     /// once the segment is proved.
     pub(super) tile_evaluations: Mutex<Option<(Vec<QM31>, Vec<QM31>)>>,

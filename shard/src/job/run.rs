@@ -166,10 +166,12 @@ impl<'a> SegmentRun<'a> {
             }
             Descriptor::Encoder(_) | Descriptor::Int16(_) => true,
         };
+        // The backend checks the length of a state that it has held.
+        let is_held = self.input_state.is_empty() && descriptor.int16().is_some();
         check_text(descriptor, self.text_of(input)).is_ok()
             && input.hidden_tokens() == 0
             && self.segment < self.segments().count()
-            && self.input_state.len() == state_len(descriptor, input, self.segment)
+            && (is_held || self.input_state.len() == state_len(descriptor, input, self.segment))
             && rows_fit()
     }
 
@@ -289,8 +291,14 @@ impl<'a> SegmentRun<'a> {
         missed: Option<NoWitness>,
         parts: WitnessParts,
     ) -> Result<CpuWitness, JobError> {
-        let trace = tracing::info_span!("forward").in_scope(|| self.trace())?;
-        let witness = self.witness_of(&trace, parts)?;
+        let is_held = self.input_state.is_empty();
+        let held = is_held.then(|| backend.received_state()).flatten();
+        let run = SegmentRun {
+            input_state: held.as_deref().unwrap_or(self.input_state),
+            ..*self
+        };
+        let trace = tracing::info_span!("forward").in_scope(|| run.trace())?;
+        let witness = run.witness_of(&trace, parts)?;
         if let Some(reason) = missed {
             backend.report_missed_witness(reason);
         }

@@ -124,6 +124,9 @@ fn compute_on_backend<S: HashSuite, B: Backend>(
         let weights = kernels.layer_weights(oracle.values(), oracle.digits(), range.clone());
         let with_input = device_state.and_then(|state| layer_backend.receiving(&state));
         let backend = with_input.as_ref().unwrap_or(&layer_backend);
+        let is_held = segment + 1 < first.segment + circuits.len() && descriptor.int16().is_some();
+        let holding = backend.holding_output().filter(|_| is_held);
+        let backend = holding.as_ref().unwrap_or(backend);
         let SegmentCircuit { whole, short } = circuit;
         let layer = match run.on_backend(backend, whole, short.as_ref(), Some(&weights), None) {
             Ok(layer) => layer,

@@ -18,6 +18,15 @@ pub trait JointTreeKernels<Buffer> {
     fn absorb(&self, states: Option<Buffer>, parts: Buffer, index: usize, count: usize) -> Buffer;
     /// Builds the tree after its last part, and returns its nodes from `level` up to the root.
     fn nodes_from(&self, states: Buffer, level: u32) -> Vec<Digest>;
+    /// Like [`Self::nodes_from`], but leaves those nodes in the backend's memory, as a tree of their
+    /// own. Returns `None` and does nothing if that memory is short.
+    fn resident_from(&self, states: &Buffer, level: u32) -> Option<Box<dyn ResidentTree>>;
+}
+
+/// A Merkle tree in a backend's own memory.
+pub trait ResidentTree: Send + Sync {
+    /// Returns the nodes with the given `(level, index)`.
+    fn nodes(&self, ids: &[(u32, usize)]) -> Vec<Digest>;
 }
 
 /// Computes the witness of a span from those of its layers.
@@ -29,7 +38,7 @@ pub trait SpanKernels<K: LayerKernels> {
     fn later_layer_backend(&self) -> K {
         self.layer_backend()
     }
-    /// Copies a range of a span's weights, with all their `digits`, to that backend.
+    /// Returns a range of a span's weights, with all their `digits`, for that backend.
     fn layer_weights(
         &self,
         weights: &<K as CommitKernels>::Int8,

@@ -1,7 +1,7 @@
 //! Defines the kernels that prove attention weights from their indices, which only the links of
 //! continued proofs need (`docs/specification/indexed-scores.md`).
 //!
-//! All columns of one call have the same length, which is at least 512.
+//! All columns of one tree have the same length, which is at least 512.
 
 use super::proof::ProofKernels;
 use obelysk_protocol::circuit::int16::Mass;
@@ -10,9 +10,19 @@ use obelysk_protocol::field::QM31;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
 
+/// The columns of one tree. Laid end to end, their index i has the weight `factor eq(point, i)`.
+pub struct WeightedColumns<'a, C> {
+    /// The columns of indices.
+    pub columns: Vec<&'a C>,
+    /// The point of the weights.
+    pub point: &'a [QM31],
+    /// The weight of the whole tree.
+    pub factor: QM31,
+}
+
 /// The kernels for indexed scores.
 pub trait IndexKernels<K: ProofKernels> {
-    /// Returns the largest index.
+    /// Returns the largest index in the columns of any trees.
     fn largest_index(&self, columns: &[&K::Base]) -> u32;
 
     /// Returns the [claim vectors](ProofKernels::claim_vector) of `E(index)` and of `E(index - 1)`
@@ -28,15 +38,9 @@ pub trait IndexKernels<K: ProofKernels> {
         points: &Points,
     ) -> Result<Vec<[K::Ext; 2]>, VerifyError>;
 
-    /// Lays the columns end to end, and adds `factor eq(point, i)` to the row of `histogram` that
-    /// index i names. The number of rows is a power of two, and an index beyond it wraps around.
-    fn add_to_histogram(
-        &self,
-        columns: &[&K::Base],
-        point: &[QM31],
-        factor: QM31,
-        histogram: &mut [QM31],
-    );
+    /// Adds the weight of each index to the row of `histogram` that it names. The number of rows is a
+    /// power of two, and an index beyond it wraps around.
+    fn add_to_histogram(&self, trees: &[WeightedColumns<'_, K::Base>], histogram: &mut [QM31]);
 
     /// Returns the layers of a tree from the leaves up, without the root. Its leaves are
     /// `1 / (beta - index)`, followed by 0/1. Before the fractions of layer k are stored or added, each

@@ -84,7 +84,8 @@ pub struct Int16Input<'a> {
     pub tables: &'a ExpTables,
     /// Position of every row of the token axis, padding rows included.
     pub positions: &'a [u32],
-    /// The input residual stream, with `width` values per token row.
+    /// The input residual stream, with `width` values per token row. It is empty if the backend has
+    /// [held](LayerKernels::holding_output) it.
     pub x: &'a [i32],
 }
 
@@ -266,6 +267,21 @@ pub trait LayerKernels: CommitKernels + ProofKernels {
     /// instead of the host's copy. `state` was computed by this backend or by another of the same
     /// type. Returns `None` if the state must be transferred through the host.
     fn receiving(&self, _state: &<Self as CommitKernels>::Base) -> Option<Self>
+    where
+        Self: Sized,
+    {
+        None
+    }
+
+    /// Downloads the state that this handle has [received](Self::receiving), if any.
+    fn received_state(&self) -> Option<Vec<i32>> {
+        None
+    }
+
+    /// Returns a handle that does not download the output of an int16 decoder's segments, so that
+    /// [`LayerValues::x`] is empty. The next segment takes that empty input, on a handle of the same
+    /// device that has [received](Self::receiving) the state.
+    fn holding_output(&self) -> Option<Self>
     where
         Self: Sized,
     {

@@ -1,7 +1,7 @@
 //! Defines the prover's kernels: the inner loops of field arithmetic, behind traits with one
 //! implementation per kind of hardware.
 //!
-//! Kernels never access the transcript and make no protocol decisions. Field arithmetic is exact,
+//! Kernels never change the transcript and make no protocol decisions. Field arithmetic is exact,
 //! so every implementation returns the same bytes as [`mod@reference`], regardless of the number of
 //! threads. In vectors, the first variable is the lowest index bit.
 //!
@@ -17,9 +17,12 @@ pub mod proof;
 pub mod reference;
 pub mod rows;
 pub mod simd;
+pub mod stages;
 pub mod tiles;
 
+mod chips;
 mod hasher;
+mod in_flight;
 mod joint_leaves;
 mod masks;
 mod parts;
@@ -33,6 +36,8 @@ mod speed;
 mod tests;
 
 pub use hasher::Hasher;
+pub use in_flight::InFlight;
+pub(crate) use in_flight::map_in_flight;
 pub(crate) use joint_leaves::JointLeaves;
 pub use masks::Masks;
 pub use parts::LeafParts;
@@ -43,6 +48,7 @@ use obelysk_protocol::field::{M31, QM31, eq_vector, inner, signed};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::joint::MAX_PACKED_ROWS;
+use obelysk_protocol::verifier::opening::TreeOpening;
 use std::convert::Infallible;
 use std::ops::Range;
 
@@ -62,6 +68,18 @@ impl CodeShape {
     pub fn log_n(&self) -> u32 {
         self.h + self.blowup_log
     }
+}
+
+/// The queries into one codeword that has a [tree of blocks](CommitKernels::blocks_tree).
+pub struct BlockQueries<'a, B: CommitKernels + ?Sized> {
+    /// The codeword.
+    pub word: &'a B::ExtWord,
+    /// Its tree.
+    pub tree: &'a B::Tree,
+    /// The indices of the blocks.
+    pub blocks: Vec<usize>,
+    /// The `(level, index)` of the nodes.
+    pub nodes: Vec<(u32, usize)>,
 }
 
 /// Turns the coefficients of rows of values into those of the rows of their base-256 digits.
@@ -120,6 +138,20 @@ pub trait CommitKernels: Send + Sync {
         None
     }
 
+    /// Returns a handle for `threads` threads that work at once. Each may take an equal share of what
+    /// `reserved_bytes` leaves of the free memory. Returns `None` if the backend gains nothing from that.
+    fn sharing_memory(&self, _threads: usize, _reserved_bytes: usize) -> Option<Self>
+    where
+        Self: Sized,
+    {
+        None
+    }
+
+    /// Runs tasks that use this backend, several at once if that keeps it busier.
+    fn run_in_flight(&self, tasks: InFlight<'_>) {
+        tasks.run_in_order();
+    }
+
     /// Returns the kernels that build joint trees in this suite, if the backend has them.
     fn joint_tree_kernels<S: HashSuite>(
         &self,
@@ -134,6 +166,12 @@ pub trait CommitKernels: Send + Sync {
 
     /// Moves stacked rows into a buffer.
     fn base(&self, values: Vec<M31>) -> Self::Base;
+    /// Like [`Self::base`], for these values followed by zeros, `len` in all.
+    fn padded_base(&self, values: &[M31], len: usize) -> Self::Base {
+        let mut cells = crate::zeroed::vec(len);
+        cells[..values.len()].copy_from_slice(values);
+        self.base(cells)
+    }
     /// Moves stacked int8 rows into a buffer.
     fn int8(&self, values: Vec<i8>) -> Self::Int8;
     /// Returns `true` if [`Self::int8`] can run on another thread without holding up kernels.
@@ -343,27 +381,30 @@ pub trait CommitKernels: Send + Sync {
     /// Like [`Self::partials_base`], for int8 rows.
     fn partials_int8(&self, rows: &Self::Int8, point: &[QM31]) -> Vec<QM31>;
 
-    /// Splits a vector into one equal slot per weight, and returns the weighted sum of the slots.
-    fn sum_slots(&self, v: &Self::Ext, weights: &[QM31]) -> Self::Ext {
-        let v = self.to_host(v);
-        let mut sum = vec![QM31::default(); v.len() / weights.len()];
-        for (slot, &weight) in v.chunks_exact(sum.len()).zip(weights) {
-            sum.iter_mut()
-                .zip(slot)
-                .for_each(|(sum, &x)| *sum += weight * x);
-        }
-        self.ext(sum)
+    /// Splits each vector into one equal slot per weight, and returns the weighted sum of its slots.
+    fn sum_slots(&self, terms: &[(&Self::Ext, Vec<QM31>)]) -> Vec<Vec<QM31>> {
+        let sum = |(v, weights): &(&Self::Ext, Vec<QM31>)| {
+            let v = self.to_host(v);
+            let mut sum = vec![QM31::default(); v.len() / weights.len()];
+            for (slot, &weight) in v.chunks_exact(sum.len()).zip(weights) {
+                sum.iter_mut()
+                    .zip(slot)
+                    .for_each(|(sum, &x)| *sum += weight * x);
+            }
+            sum
+        };
+        terms.iter().map(sum).collect()
     }
-    /// Binds the lowest variables to `point`, which evaluates every slot of `2^point.len()`
-    /// elements there.
-    fn evaluate_slots(&self, v: &Self::Ext, point: &[QM31]) -> Self::Ext {
+    /// Binds the lowest variables of each vector to `point`, which evaluates every slot of
+    /// `2^point.len()` elements there.
+    fn evaluate_slots(&self, vectors: &[Self::Ext], point: &[QM31]) -> Vec<Vec<QM31>> {
         let eq = eq_vector(point);
-        let v = self.to_host(v);
-        self.ext(
-            v.chunks_exact(eq.len())
-                .map(|slot| inner(slot, &eq))
-                .collect(),
-        )
+        let evaluate = |v: &Self::Ext| {
+            let v = self.to_host(v);
+            let slots = v.chunks_exact(eq.len());
+            slots.map(|slot| inner(slot, &eq)).collect()
+        };
+        vectors.iter().map(evaluate).collect()
     }
 
     /// Computes the outer product `out[i + len(low)·j] = low[i] · high[j]`.
@@ -417,6 +458,15 @@ pub trait CommitKernels: Send + Sync {
     fn blocks_tree<S: HashSuite>(&self, word: &Self::ExtWord, step: u32) -> Self::Tree;
     /// Returns the blocks with the given indices, concatenated.
     fn blocks_at(&self, word: &Self::ExtWord, step: u32, blocks: &[usize]) -> Vec<QM31>;
+    /// Returns the blocks and nodes of several codewords in one batch, so that a GPU is synchronised
+    /// only once.
+    fn open_blocks(&self, queries: &[BlockQueries<'_, Self>], step: u32) -> Vec<TreeOpening<QM31>> {
+        let open = |query: &BlockQueries<'_, Self>| TreeOpening {
+            symbols: self.blocks_at(query.word, step, &query.blocks),
+            nodes: self.nodes(query.tree, &query.nodes),
+        };
+        queries.iter().map(open).collect()
+    }
 
     /// Returns the smallest nonce whose proof-of-work hash with `prefix` has `bits` zero bits.
     fn grind<S: HashSuite>(&self, prefix: &Digest, bits: u32) -> u64;

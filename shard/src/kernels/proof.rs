@@ -1,18 +1,20 @@
 //! Defines the kernels of the lookup, product and final sumchecks.
 //!
-//! Buffers are opaque and stay in the backend's memory, and kernels never access the transcript.
-//! Every result is an exact field element, so backends can be compared for equality. The first
-//! variable is the lowest index bit: elements `2i` and `2i + 1` form pair `i`.
+//! Buffers are opaque and stay in the backend's memory. Every result is an exact field element, so
+//! backends can be compared for equality. The first variable is the lowest index bit: elements `2i`
+//! and `2i + 1` form pair `i`.
 //!
 //! In kernel names, "kept" means resident in the backend's memory, and a tile is a block of a
 //! weight matrix. A parameter `rest` is the eq vector of the variables after the current one, `X`.
 //! A weight matrix `W` has `N` outputs, indexed by `n`, and `K` inputs, indexed by `k`.
 
 use super::indices::IndexKernels;
-use obelysk_protocol::circuit::expr::Source;
+use super::stages::StageKernels;
 use obelysk_protocol::circuit::segment::{Circuit, Eval, MatrixShape, log2_ceil};
 use obelysk_protocol::field::{M31, ONE, QM31, ZERO, eq_vector};
+use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::VerifyError;
+use obelysk_protocol::verifier::plan::Plan;
 use obelysk_protocol::verifier::points::Points;
 use std::borrow::Cow;
 
@@ -62,14 +64,8 @@ pub enum Sum<'a, K: ProofKernels + ?Sized> {
     First(&'a K::Ext),
     /// [`ProofKernels::evaluate`].
     Column(&'a K::Base, &'a K::Ext),
-    /// [`ProofKernels::linear_round`].
-    Linear(&'a K::Ext, &'a K::Ext),
     /// [`ProofKernels::product_round`], or [`ProofKernels::product_round_of`] if a claim is given.
     Product(Vec<&'a K::Ext>, Option<QM31>),
-    /// [`ProofKernels::chip_round`].
-    Chip(&'a K::Chip, &'a K::Ext),
-    /// [`ProofKernels::chip_value`].
-    ChipValue(&'a K::Chip),
 }
 
 impl<K: ProofKernels + ?Sized> Sum<'_, K> {
@@ -79,14 +75,8 @@ impl<K: ProofKernels + ?Sized> Sum<'_, K> {
         match self {
             Sum::First(v) => single(backend.first(v)),
             Sum::Column(column, eq) => single(backend.evaluate(column, eq)),
-            Sum::Linear(rest, l) => {
-                let [a, b] = backend.linear_round(rest, l);
-                [a, b, ZERO, ZERO]
-            }
             Sum::Product(factors, None) => backend.product_round(factors),
             Sum::Product(factors, Some(claim)) => backend.product_round_of(factors, *claim),
-            Sum::Chip(chip, rest) => backend.chip_round(chip, rest),
-            Sum::ChipValue(chip) => single(backend.chip_value(chip)),
         }
     }
 }
@@ -121,21 +111,21 @@ impl<'a> EqVector<'a> {
     }
 }
 
-/// The arguments of [`ProofKernels::combine`], for [`ProofKernels::combine_all`].
-#[non_exhaustive]
-pub struct Combination<'a, C> {
-    /// log2 of the length of the columns.
-    pub log_size: usize,
-    /// The columns, each with its coefficient.
-    pub terms: Vec<(&'a C, QM31)>,
+/// The values that one round of the final sumcheck needs.
+#[derive(Debug, PartialEq, Eq)]
+pub struct FinalSums {
+    /// The polynomial of each group that had a variable in the previous round, linear groups first.
+    /// It is constant if no variable is left.
+    pub groups: Vec<Evals>,
+    /// The values of the columns whose last variable has just been bound, in order.
+    pub columns: Vec<QM31>,
 }
 
-impl<'a, C> Combination<'a, C> {
-    /// Describes a linear combination of columns of length `2^log_size`.
-    #[must_use]
-    pub const fn new(log_size: usize, terms: Vec<(&'a C, QM31)>) -> Self {
-        Self { log_size, terms }
-    }
+/// A backend's state during the final sumcheck.
+pub trait FinalRounds {
+    /// Returns the values for the round after the challenges `r`. The first call has no challenge,
+    /// and each later call has one more.
+    fn sums(&mut self, r: &[QM31]) -> FinalSums;
 }
 
 /// Weight matrices that are folded over their outputs.
@@ -168,9 +158,6 @@ pub trait ProofKernels: Send + Sync + 'static {
     type Fractions: Send + Sync;
     /// The sumcheck state of one LogUp layer.
     type Layer: Send + Sync;
-    /// The sumcheck state of a chip group: the non-linear constraint terms over columns of one
-    /// size.
-    type Chip: Send + Sync;
     /// Registered weights in the backend's memory.
     type Weights: Send + Sync;
 
@@ -251,12 +238,6 @@ pub trait ProofKernels: Send + Sync + 'static {
         };
         vectors.iter().map(eq).collect()
     }
-    /// Drops the lowest variable of an eq vector: `out[i] = v[2i] + v[2i+1]`.
-    fn drop_low(&self, v: &Self::Ext) -> Self::Ext;
-    /// Replaces each vector with its [`Self::drop_low`].
-    fn drop_low_all(&self, vectors: &mut [&mut Self::Ext]) {
-        vectors.iter_mut().for_each(|v| **v = self.drop_low(v));
-    }
     /// Binds the lowest variable to `r`: `out[i] = (1 - r) v[2i] + r v[2i+1]`.
     fn fold(&self, v: &Self::Ext, r: QM31) -> Self::Ext;
     /// Replaces each vector with its [`Self::fold`].
@@ -267,17 +248,6 @@ pub trait ProofKernels: Send + Sync + 'static {
     fn join_digits(&self, low: &Self::Ext, high: &Self::Ext) -> Self::Ext;
     /// Returns `sum_i eq[i] column[i]`.
     fn evaluate(&self, column: &Self::Base, eq: &Self::Ext) -> QM31;
-    /// Returns `sum_k coef_k column_k` for columns of length `2^n`.
-    fn combine(&self, n: usize, terms: &[(&Self::Base, QM31)]) -> Self::Ext;
-    /// Returns [`Self::combine`] for each combination.
-    fn combine_all(&self, combinations: &[Combination<'_, Self::Base>]) -> Vec<Self::Ext> {
-        combinations
-            .iter()
-            .map(|c| self.combine(c.log_size, &c.terms))
-            .collect()
-    }
-    /// `sum_i rest[i] l(X, i)` at X = 0, 1 for `l(X, i) = (1-X) l[2i] + X l[2i+1]`.
-    fn linear_round(&self, rest: &Self::Ext, l: &Self::Ext) -> [QM31; 2];
     /// `sum_i prod_k f_k(X, i)` at X = 0..=3 for at most four factors of equal length.
     fn product_round(&self, factors: &[&Self::Ext]) -> Evals;
     /// Like [`Self::product_round`], but may skip work by using `claim`, the sum of the values at 0
@@ -292,18 +262,16 @@ pub trait ProofKernels: Send + Sync + 'static {
         sums.iter().map(|sum| sum.evaluate(self)).collect()
     }
 
-    /// Returns the weighted sum of the [`Self::product_round`]s of many lists of factors. A backend
-    /// that gains nothing from adding them up itself always returns `None`, and any other never.
-    fn weighted_product_round(
-        &self,
-        _products: &mut dyn Iterator<Item = (Vec<&Self::Ext>, QM31)>,
-    ) -> Option<Evals> {
+    /// Returns the kernels that answer several rounds at once, if a wait for this backend is slow.
+    fn stage_kernels(&self) -> Option<&dyn StageKernels<Self>>
+    where
+        Self: Sized,
+    {
         None
     }
 
-    /// Returns the size in bytes of the circuit's whole LogUp tree, if [`Self::leaves`] only queues
-    /// its work, so that the host can do something else meanwhile.
-    fn queued_tree_bytes(&self, _circuit: &Circuit) -> Option<usize> {
+    /// Returns the size in bytes of the circuit's whole LogUp tree, if the backend can tell.
+    fn whole_tree_bytes(&self, _circuit: &Circuit) -> Option<usize> {
         None
     }
     /// Builds the `2^tree_log` leaves of the circuit's LogUp tree. A leaf's denominator is the
@@ -345,6 +313,18 @@ pub trait ProofKernels: Send + Sync + 'static {
     fn gkr_round(&self, layer: &mut Self::Layer, bind: Option<QM31>) -> [QM31; 2];
     /// Binds the last challenge and returns the children's values n0, n1, d0, d1.
     fn gkr_end(&self, layer: Self::Layer, bind: QM31) -> [QM31; 4];
+    /// Proves trees of these `depths` in turn, on the backend's own copy of a Blake2s transcript that
+    /// has this `state` and is not stretched. `layers` has those of each tree from the root down.
+    /// Returns the sent values in order, or `None`, without taking a layer, if the host should
+    /// run the rounds.
+    fn tree_messages(
+        &self,
+        _state: &Digest,
+        _depths: &[usize],
+        _layers: &mut dyn Iterator<Item = Self::Fractions>,
+    ) -> Option<Vec<QM31>> {
+        None
+    }
 
     /// Returns the kernels for indexed scores. A backend without them cannot prove long links.
     fn index_kernels(&self) -> Option<&dyn IndexKernels<Self>>
@@ -508,30 +488,13 @@ pub trait ProofKernels: Send + Sync + 'static {
             .collect()
     }
 
-    /// Prepares the sumcheck of the non-linear monomials over `2^log_size` rows.
-    fn chip(
-        &self,
-        circuit: &Circuit,
-        log_size: usize,
-        terms: &[(QM31, Vec<Source>)],
-        columns: &[Self::Base],
-    ) -> Self::Chip;
-    /// Like [`Self::chip`], for a caller that passes `eq(point[j + 1..])` as `rest` in round `j`.
-    fn chip_at(
-        &self,
-        circuit: &Circuit,
-        point: &[QM31],
-        terms: &[(QM31, Vec<Source>)],
-        columns: &[Self::Base],
-    ) -> Self::Chip {
-        self.chip(circuit, point.len(), terms, columns)
-    }
-    /// `sum_i rest[i] sum_t coef_t prod sources(X, i)` at X = 0..=3.
-    fn chip_round(&self, chip: &Self::Chip, rest: &Self::Ext) -> Evals;
-    /// Binds the lowest variable.
-    fn chip_fold(&self, chip: &mut Self::Chip, r: QM31);
-    /// Returns the sum of the monomials once every variable is bound.
-    fn chip_value(&self, chip: &Self::Chip) -> QM31;
+    /// Prepares the final sumcheck of a plan.
+    fn final_rounds<'a>(
+        &'a self,
+        circuit: &'a Circuit,
+        plan: &'a Plan,
+        columns: &'a [Self::Base],
+    ) -> Box<dyn FinalRounds + 'a>;
 }
 
 /// Returns `sum_d 256^d digit(d)` over the `count` digits, of which there must be at least one.

@@ -5,11 +5,12 @@
 
 use super::commitment::RegistrationError;
 use super::joint_tree::{JointTree, TreePaths};
+use crate::kernels::groups::ResidentTree;
 use crate::kernels::{Hasher, PRUNED_LEVELS};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::joint::{self, LinkTree, TreeLayout};
-use obelysk_protocol::verifier::merkle::{flat_index, proof_nodes};
+use obelysk_protocol::verifier::merkle::proof_nodes;
 use obelysk_protocol::verifier::opening::{OpeningParams, TreeOpening};
 use std::path::Path;
 
@@ -21,8 +22,17 @@ pub fn pruned_levels(log_n: u32) -> u32 {
 
 /// The upper levels of a group's tree of weights or of values.
 pub struct GroupTree {
-    /// The stored levels, as a tree of their own.
-    upper: JointTree,
+    upper: StoredLevels,
+    /// The number of levels above the lowest stored one.
+    depth: u32,
+    root: Digest,
+}
+
+/// The stored levels, as a tree of their own.
+enum StoredLevels {
+    Host(JointTree),
+    /// They stay on a GPU, because downloading them takes several times as long as hashing them.
+    Resident(Box<dyn ResidentTree>),
 }
 
 /// The positions at which an opening reads its oracles.
@@ -82,7 +92,29 @@ impl GroupTree {
     /// Wraps the tree whose leaves are the nodes of level [`pruned_levels`].
     #[must_use]
     pub(crate) fn from_upper(upper: JointTree) -> Self {
-        Self { upper }
+        Self {
+            depth: upper.depth(),
+            root: upper.root(),
+            upper: StoredLevels::Host(upper),
+        }
+    }
+
+    /// Like [`Self::from_upper`], for the upper levels of a tree of `2^log_n` leaves on a GPU.
+    pub(crate) fn from_resident(upper: Box<dyn ResidentTree>, log_n: u32) -> Self {
+        let depth = log_n - pruned_levels(log_n);
+        Self {
+            depth,
+            root: upper.nodes(&[(depth, 0)])[0],
+            upper: StoredLevels::Resident(upper),
+        }
+    }
+
+    /// Returns stored nodes, whose levels count from the lowest stored one.
+    fn stored_nodes(&self, ids: &[(u32, usize)]) -> Vec<Digest> {
+        match &self.upper {
+            StoredLevels::Host(tree) => tree.nodes(ids),
+            StoredLevels::Resident(tree) => tree.nodes(ids),
+        }
     }
 
     /// Returns the size in bytes of a tree with `2^log_n` leaves, in a file or in memory.
@@ -102,15 +134,18 @@ impl GroupTree {
     /// Writes the stored levels in the format of a joint tree.
     ///
     /// # Errors
-    /// As [`JointTree::write`].
+    /// As [`JointTree::write`], or [`RegistrationError::Shape`] for a proof's tree that is on a GPU.
     pub fn write(&self, path: &Path) -> Result<(), RegistrationError> {
-        self.upper.write(path)
+        match &self.upper {
+            StoredLevels::Host(tree) => tree.write(path),
+            StoredLevels::Resident(_) => Err(RegistrationError::Shape),
+        }
     }
 
     /// Returns the root.
     #[must_use]
     pub fn root(&self) -> Digest {
-        self.upper.root()
+        self.root
     }
 
     /// Returns the multiproof of the wide positions, which needs no omitted node.
@@ -118,7 +153,7 @@ impl GroupTree {
         let levels = pruned_levels(log_n);
         let firsts = positions.wide.iter().step_by(1 << levels);
         let nodes: Vec<usize> = firsts.map(|position| position >> levels).collect();
-        self.upper.paths(&nodes)
+        self.stored_nodes(&proof_nodes(self.depth, &nodes))
     }
 
     /// Recomputes the omitted nodes above the queries. `roots` and `openings` have one entry per
@@ -171,7 +206,7 @@ impl GroupTree {
             levels.push(Hasher::of::<S>().level(&levels[below]));
         }
         RestoredTree {
-            upper: &self.upper,
+            upper: self,
             positions,
             levels,
         }
@@ -180,7 +215,7 @@ impl GroupTree {
 
 /// A group's tree with all nodes that one opening needs.
 pub struct RestoredTree<'a> {
-    upper: &'a JointTree,
+    upper: &'a GroupTree,
     positions: &'a QueryPositions,
     /// The nodes above the wide positions, for each omitted level.
     levels: Vec<Vec<Digest>>,
@@ -193,14 +228,14 @@ impl TreePaths for RestoredTree<'_> {
 
     fn paths(&self, positions: &[usize]) -> Vec<Digest> {
         let omitted = self.levels.len() as u32;
-        let depth = self.upper.depth();
-        let node = |(level, index): (u32, usize)| match level.checked_sub(omitted) {
-            Some(level) => self.upper.flat()[flat_index(depth, level, index)],
-            None => self.levels[level as usize][self.positions.wide_index(index << level) >> level],
+        let ids = proof_nodes(self.upper.depth + omitted, positions);
+        let stored_id = |&(level, index): &(u32, usize)| Some((level.checked_sub(omitted)?, index));
+        let stored_ids: Vec<_> = ids.iter().filter_map(stored_id).collect();
+        let mut stored = self.upper.stored_nodes(&stored_ids).into_iter();
+        let node = |(level, index): (u32, usize)| match self.levels.get(level as usize) {
+            Some(nodes) => Some(nodes[self.positions.wide_index(index << level) >> level]),
+            None => stored.next(),
         };
-        proof_nodes(depth + omitted, positions)
-            .into_iter()
-            .map(node)
-            .collect()
+        ids.into_iter().filter_map(node).collect()
     }
 }

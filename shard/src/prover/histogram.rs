@@ -1,10 +1,9 @@
 //! Proves a layer's claims on attention weights from its indexed scores. It mirrors the verifier's
 //! `continued::histogram` module.
 
-use super::blinder::Blinder;
 use super::final_sumcheck::Grinder;
-use super::logup::prove_layers;
-use crate::kernels::indices::IndexKernels;
+use super::logup::{TreeShape, prove_trees};
+use crate::kernels::indices::{IndexKernels, WeightedColumns};
 use crate::kernels::proof::ProofKernels;
 use obelysk_protocol::circuit::int16::{EXP_LOG, IndexedScores, ScoreTree};
 use obelysk_protocol::field::{QM31, ZERO, signed};
@@ -86,52 +85,67 @@ impl<'a, K: ProofKernels> HistogramProver<'a, K> {
         let beta = challenges.beta;
 
         let _span = tracing::info_span!("histogram.trees").entered();
-        let mut prove = |layers: Vec<K::Fractions>, odd_weights: &[QM31]| {
-            let layers = layers.into_iter().map(Some).collect();
-            prove_layers(
-                transcript,
-                backend,
-                layers,
-                odd_weights,
-                &mut Blinder::Clear,
-            )
+        let index_log = usize::from(oracle.index_log);
+        let score_tree = |(tree, weights): (&ScoreTree, &TreeWeights)| {
+            let indices = index_columns(tree, columns);
+            (self.kernels).weighted_tree(&indices, beta, &weights.odd_weights)
+        };
+        // The denominators take a millisecond, in which a GPU proves the earlier trees.
+        let mut status = Ok(());
+        let histogram_tree = || {
+            let mut denominators = challenges
+                .denominators(scores.mass)
+                .unwrap_or_else(|error| {
+                    status = Err(error);
+                    vec![ZERO; 1 << EXP_LOG]
+                });
+            denominators.extend((1 << EXP_LOG..histogram.len()).map(|x| beta - signed(x as i64)));
+            let mut layers = vec![self.kernels.fractions(&histogram, &denominators)];
+            for below in 0..index_log - 1 {
+                layers.push(backend.next_layer(&layers[below]));
+            }
+            layers
         };
         // One tree at a time is in memory.
-        let prove_tree = |(tree, weights): (&ScoreTree, &TreeWeights)| {
-            let indices = index_columns(tree, columns);
-            let layers = (self.kernels).weighted_tree(&indices, beta, &weights.odd_weights);
-            prove(layers, &weights.odd_weights)
-        };
-        let (mut trees, leaves): (Vec<_>, Vec<_>) =
-            scores.trees.iter().zip(&weights).map(prove_tree).unzip();
-
-        let mut denominators = challenges.denominators(scores.mass)?;
-        denominators.extend((1 << EXP_LOG..histogram.len()).map(|x| beta - signed(x as i64)));
-        let mut layers = vec![self.kernels.fractions(&histogram, &denominators)];
-        for below in 0..usize::from(oracle.index_log) - 1 {
-            layers.push(backend.next_layer(&layers[below]));
-        }
-        let (tree, leaf) = prove(layers, &[]);
-        trees.push(tree);
+        let mut layers = (scores.trees.iter().zip(&weights).map(score_tree))
+            .chain(std::iter::once_with(histogram_tree))
+            .flat_map(|layers| layers.into_iter().rev());
+        let mut shapes: Vec<_> = (weights.iter())
+            .map(|TreeWeights { odd_weights, .. }| TreeShape {
+                depth: odd_weights.len(),
+                odd_weights,
+            })
+            .collect();
+        shapes.push(TreeShape {
+            depth: index_log,
+            odd_weights: &[],
+        });
+        let proofs = prove_trees(transcript, backend, &shapes, &mut layers);
+        drop(layers);
+        status?;
+        let (trees, mut leaves): (Vec<_>, Vec<_>) = proofs.into_iter().unzip();
+        let leaf = leaves.swap_remove(weights.len());
         self.result = Some((HistogramProof::new(oracle, nonce, trees), leaf));
         Ok(challenges.index_claims(transcript, scores, &leaves))
     }
 
     /// Returns the shortest histogram that has a row for every index.
     fn add_up(&self, columns: &[K::Base], weights: &[TreeWeights]) -> Vec<QM31> {
-        let trees = self.scores.trees.iter();
-        let indices: Vec<_> = trees.map(|tree| index_columns(tree, columns)).collect();
-        let largest = indices
-            .iter()
-            .map(|it| self.kernels.largest_index(it))
-            .fold(0, u32::max);
+        let trees = self.scores.trees.iter().zip(weights);
+        let trees: Vec<_> = trees
+            .map(|(tree, weights)| WeightedColumns {
+                columns: index_columns(tree, columns),
+                point: &weights.point,
+                factor: weights.factor,
+            })
+            .collect();
+        let all: Vec<_> = trees.iter().flat_map(|it| &it.columns).copied().collect();
+        let largest = self.kernels.largest_index(&all);
         tracing::debug!(largest, scores = self.scores.count(), "indexed scores");
         // The registration's check bounds the scores, so an honest index never exceeds the limit.
         let needed = (u32::BITS - largest.leading_zeros()) as usize;
         let mut histogram = vec![ZERO; 1 << needed.clamp(EXP_LOG, self.scores.max_index_log)];
-        for (indices, TreeWeights { point, factor, .. }) in indices.iter().zip(weights) {
-            (self.kernels).add_to_histogram(indices, point, *factor, &mut histogram);
-        }
+        self.kernels.add_to_histogram(&trees, &mut histogram);
         histogram
     }
 }

@@ -187,7 +187,7 @@ impl JointTree {
         })
     }
 
-    pub(super) fn flat(&self) -> &[Digest] {
+    fn flat(&self) -> &[Digest] {
         match &self.nodes {
             Nodes::InMemory(tree) => tree.flat(),
             Nodes::InFile(file) => file[HEADER_BYTES..].as_chunks().0,
@@ -229,11 +229,14 @@ impl JointTree {
     /// If a position is outside the tree.
     #[must_use]
     pub(crate) fn paths(&self, positions: &[usize]) -> Vec<Digest> {
+        self.nodes(&proof_nodes(self.depth, positions))
+    }
+
+    /// Returns the nodes with the given `(level, index)`.
+    pub(super) fn nodes(&self, ids: &[(u32, usize)]) -> Vec<Digest> {
         let nodes = self.flat();
-        proof_nodes(self.depth, positions)
-            .into_iter()
-            .map(|(level, index)| nodes[flat_index(self.depth, level, index)])
-            .collect()
+        let node = |&(level, index): &(u32, usize)| nodes[flat_index(self.depth, level, index)];
+        ids.iter().map(node).collect()
     }
 }
 

@@ -14,6 +14,7 @@ pub mod masked;
 mod norm_products;
 pub mod opening;
 pub mod product;
+mod product_stage;
 mod routed_product;
 pub mod segment;
 mod sparse_product;

@@ -1,19 +1,21 @@
-//! Runs the first rounds of the norms' sums of squares on integers.
+//! Runs the first rounds of the norms' sums of squares on their columns.
 //!
 //! Such a product is `sum_(t, c) eq(rho, t) a(t, c) b(t, c)`, for two limbs a and b, and it binds the
-//! token t first. Its first four rounds only mix tokens within a run of 16. They therefore follow from
-//! each run's Gram matrix, `sum_c a(s, c) b(t, c)`, and the vectors of the later rounds are 16 times
-//! shorter (Bagad, Domb and Thaler 2024, "The sum-check protocol over fields of small characteristic").
+//! token t first. Its first rounds only mix tokens within a short run. They therefore follow from
+//! each run's Gram matrix, `sum_c a(s, c) b(t, c)`. Only the later rounds need vectors, which are shorter
+//! by the length of a run.
 
-use crate::kernels::proof::Evals;
+use super::product_stage::EqPoint;
+use crate::kernels::proof::{Evals, ProofKernels};
+use crate::kernels::stages::{MonomialSum, StageKernels, SumTable};
 use obelysk_model::wide;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::segment::{Circuit, Coord, Eval, Factor, Product};
-use obelysk_protocol::field::{M31, P, QM31, ZERO, eq_vector, fold, multiply, signed};
+use obelysk_protocol::field::{M31, P, QM31, ZERO, eq_vector, signed};
 use obelysk_protocol::verifier::points::Points;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Number of rounds that need no vectors.
+/// Number of rounds that need no vectors on a CPU.
 pub(super) const ROUNDS: usize = 4;
 /// Number of tokens in a run.
 const RUN: usize = 1 << ROUNDS;
@@ -24,7 +26,7 @@ const ROWS_PER_PASS: usize = 4;
 #[derive(Default)]
 pub(super) struct NormProducts {
     /// The state of each, by its index in the circuit.
-    matrices: BTreeMap<usize, GramMatrix>,
+    pub matrices: BTreeMap<usize, SumTable>,
     /// The claims that they read, and no other product does.
     pub claims: BTreeSet<usize>,
 }
@@ -52,6 +54,7 @@ impl<'a> LimbProduct<'a> {
         let is_in_order = |claim: usize| {
             let Eval { lo, hi, .. } = &circuit.claims[claim];
             lo.len() >= coords.len()
+                && lo.len() == circuit.claims[a].lo.len()
                 && lo
                     .iter()
                     .chain(hi)
@@ -67,9 +70,51 @@ impl<'a> LimbProduct<'a> {
 }
 
 impl NormProducts {
-    /// Computes the Gram matrices. Returns `None` if other products read the same claims, or if a
-    /// sum could exceed 32 bits.
+    /// Computes the Gram matrices on the host, in integers. Returns `None` if other products read the
+    /// same claims, or if a sum could exceed 32 bits.
     pub(crate) fn new(circuit: &Circuit, points: &Points, columns: &[&[M31]]) -> Option<Self> {
+        Self::with_matrices(circuit, &|products| {
+            // A norm lists the pairs of its limbs in order, and the next norm has later claims.
+            let norms: Vec<&[LimbProduct<'_>]> = products
+                .chunk_by(|a, b| a.token_coords == b.token_coords && b.claims[0] <= a.claims[1])
+                .collect();
+            let matrices: Option<Vec<_>> = norms
+                .par_iter()
+                .map(|norm| gram_matrices(circuit, points, columns, norm))
+                .collect();
+            Some(matrices?.into_iter().flatten().collect())
+        })
+    }
+
+    /// Like [`Self::new`], for the first stage of a backend that has stages.
+    pub(crate) fn for_stage<K: ProofKernels>(
+        kernels: &dyn StageKernels<K>,
+        circuit: &Circuit,
+        points: &Points,
+        columns: &[K::Base],
+    ) -> Option<Self> {
+        let sum = |product: &LimbProduct<'_>| {
+            let [a, b] = product.claims.map(|claim| &circuit.claims[claim]);
+            let point = points.resolve(product.token_coords).ok()?;
+            let eq = EqPoint { offset: 0, point }.padded(&[], a.lo.len());
+            let term = |(&a, &b): (&u32, &u32)| {
+                (eq.scale, vec![&columns[a as usize], &columns[b as usize]])
+            };
+            Some(MonomialSum {
+                terms: a.blocks.iter().zip(&b.blocks).map(term).collect(),
+                point: eq.point,
+            })
+        };
+        Self::with_matrices(circuit, &|products| {
+            let sums: Option<Vec<_>> = products.iter().map(&sum).collect();
+            Some(kernels.column_tables(&sums?))
+        })
+    }
+
+    fn with_matrices(
+        circuit: &Circuit,
+        compute: &dyn Fn(&[LimbProduct<'_>]) -> Option<Vec<SumTable>>,
+    ) -> Option<Self> {
         let mut products = Vec::new();
         let mut other_factors = Vec::new();
         for (index, product) in circuit.products.iter().enumerate() {
@@ -85,17 +130,9 @@ impl NormProducts {
         {
             return None;
         }
-        // A norm lists the pairs of its limbs in order, and the next norm has later claims.
-        let norms: Vec<&[LimbProduct<'_>]> = products
-            .chunk_by(|a, b| a.token_coords == b.token_coords && b.claims[0] <= a.claims[1])
-            .collect();
-        let matrices: Option<Vec<_>> = norms
-            .par_iter()
-            .map(|norm| gram_matrices(circuit, points, columns, norm))
-            .collect();
         let indices = products.iter().map(|product| product.index);
         Some(Self {
-            matrices: indices.zip(matrices?.into_iter().flatten()).collect(),
+            matrices: indices.zip(compute(&products)?).collect(),
             claims,
         })
     }
@@ -116,9 +153,9 @@ impl NormProducts {
     }
 }
 
-/// Rewrites a limb's claim for the later rounds, with the first challenges in the place of `rho`.
-pub(super) fn after_first_rounds(eval: &Eval) -> Eval {
-    let coord = |i: usize| i.checked_sub(ROUNDS).map_or(Coord::Rho(i), Coord::Kappa);
+/// Rewrites a limb's claim for the rounds after the first `rounds`, with their challenges in the place of `rho`.
+pub(super) fn after_first_rounds(eval: &Eval, rounds: usize) -> Eval {
+    let coord = |i: usize| i.checked_sub(rounds).map_or(Coord::Rho(i), Coord::Kappa);
     Eval {
         blocks: eval.blocks.clone(),
         lo: (0..eval.lo.len()).map(coord).collect(),
@@ -126,61 +163,17 @@ pub(super) fn after_first_rounds(eval: &Eval) -> Eval {
     }
 }
 
-/// The sum of a product's Gram matrices, weighted by the eq factor of their runs.
-#[derive(Clone)]
-struct GramMatrix {
-    /// The eq factor within a run, whose length is the matrix's side.
-    eq: Vec<QM31>,
-    entries: Vec<QM31>,
-}
-
-impl GramMatrix {
-    fn round(&self) -> Evals {
-        let mut evals = [ZERO; 4];
-        for i in (0..self.eq.len()).step_by(2) {
-            let entry = |s: usize, t: usize| self.entries[(i + s) * self.eq.len() + i + t];
-            let leading = entry(0, 0) - entry(0, 1) - entry(1, 0) + entry(1, 1);
-            let mut value = entry(0, 0);
-            let mut difference = entry(1, 1) - value;
-            let mut weight = self.eq[i];
-            for sum in &mut evals {
-                *sum += multiply(weight, value);
-                weight += self.eq[i + 1] - self.eq[i];
-                value += difference;
-                difference += leading + leading;
-            }
-        }
-        evals
-    }
-
-    fn bind(&mut self, r: QM31) {
-        self.eq = fold(&self.eq, r);
-        let side = self.eq.len();
-        self.entries = fold(&self.entries, r)
-            .chunks_exact(2 * side)
-            .flat_map(|rows| {
-                rows.iter()
-                    .zip(&rows[side..])
-                    .map(|(&even, &odd)| even + multiply(r, odd - even))
-            })
-            .collect();
-    }
-}
-
-/// Returns the matrices of products that have the same eq factor.
+/// Returns the matrices of products that have the same eq factor. Each is the sum over all runs,
+/// weighted by their part of that factor.
 fn gram_matrices(
     circuit: &Circuit,
     points: &Points,
     columns: &[&[M31]],
     products: &[LimbProduct<'_>],
-) -> Option<Vec<GramMatrix>> {
+) -> Option<Vec<SumTable>> {
     let point = points.resolve(products[0].token_coords).ok()?;
     let run_weights = eq_vector(&point[ROUNDS..]);
-    let zero = GramMatrix {
-        eq: eq_vector(&point[..ROUNDS]),
-        entries: vec![ZERO; RUN * RUN],
-    };
-    let mut matrices = vec![zero; products.len()];
+    let mut matrices = vec![vec![ZERO; RUN * RUN]; products.len()];
     let claims = products.iter().flat_map(|product| product.claims);
     let mut limbs: BTreeMap<usize, LimbRun> =
         claims.map(|claim| (claim, LimbRun::default())).collect();
@@ -190,12 +183,13 @@ fn gram_matrices(
         }
         for (product, matrix) in products.iter().zip(&mut matrices) {
             let [a, b] = product.claims.map(|claim| &limbs[&claim]);
-            for (entry, &sum) in matrix.entries.iter_mut().zip(a.times(b)?.as_flattened()) {
+            for (entry, &sum) in matrix.iter_mut().zip(a.times(b)?.as_flattened()) {
                 *entry += weight * signed(sum.into());
             }
         }
     }
-    Some(matrices)
+    let table = |entries| SumTable::new(&point[..ROUNDS], 2, entries);
+    Some(matrices.into_iter().map(table).collect())
 }
 
 /// A limb's signed values in one run of tokens.

@@ -10,12 +10,13 @@
 //! is the point at which the joint sumcheck ends. A `Point` claim is one evaluation of the whole
 //! stack; a `Tiles` claim is a weighted sum of evaluations of its tiles.
 
+use super::aggregate::rounds::SegmentRounds;
 use super::blinder::Blinder;
 use super::commitment::Oracle;
-use crate::kernels::{CodeShape, CommitKernels};
+use crate::kernels::{BlockQueries, CodeShape, CommitKernels};
 #[cfg(test)]
 use obelysk_protocol::field::inner;
-use obelysk_protocol::field::{QM31, RoundPoly, ZERO, eq_vector, fold};
+use obelysk_protocol::field::{ONE, QM31, RoundPoly, ZERO, eq_vector, fold};
 use obelysk_protocol::transcript::{HashSuite, Transcript};
 use obelysk_protocol::verifier::merkle::proof_nodes;
 use obelysk_protocol::verifier::opening::{
@@ -315,21 +316,23 @@ pub(crate) fn fold_with_tail<S: HashSuite, B: CommitKernels>(
     transcript: &mut Transcript<S>,
     params: &OpeningParams,
     zeta: &[QM31],
-    mut combined_row: B::Ext,
+    combined_row: B::Ext,
     mut tail: Vec<QM31>,
 ) -> Folds<B> {
     let code = code_shape(params);
     let mut rounds = Vec::new();
     let mut roots = Vec::new();
     let mut codewords = Vec::new();
-    if params.folds() > 0 {
-        let (low, high) = zeta.split_at(zeta.len() / 2);
-        let mut eq = backend.outer(&eq_vector(low), &eq_vector(high));
+    let mut message = if params.folds() > 0 {
         let mut codeword = Some(if tail.is_empty() {
             backend.encode_ext(&combined_row, code)
         } else {
             backend.encode_tailed(&combined_row, &tail, code)
         });
+        // The rounds do not depend on the claim's value.
+        let claim = [Residual::from_point(params.h, 1, zeta, ZERO)];
+        let row = [combined_row];
+        let mut sumcheck = SegmentRounds::new(backend, &claim, &row, &[ONE], params.folds());
         for round in 0..params.folds() {
             // The codeword is committed only once every `STEP` folds.
             if round % STEP == 0
@@ -341,12 +344,12 @@ pub(crate) fn fold_with_tail<S: HashSuite, B: CommitKernels>(
                 roots.push(root);
                 codewords.push((codeword, tree));
             }
-            let poly = RoundPoly(backend.product_round(&combined_row, &eq));
+            let [at_0, _, at_2] = sumcheck.share(backend, &row);
+            let poly = RoundPoly([at_0, at_2]);
             transcript.absorb_felts(label::FOLD_POLY, &poly.0);
             let (nonce, alpha) = grind_and_draw(backend, transcript, params.g_fold, label::ALPHA);
-            combined_row = backend.bind(&combined_row, alpha);
+            sumcheck.bind(backend, &row, alpha);
             tail = fold(&tail, alpha);
-            eq = backend.bind(&eq, alpha);
             // After the last committed codeword, only the message needs folding.
             if round / STEP + 1 < params.layers() {
                 let from = codeword.as_ref().or(codewords.last().map(|(w, _)| w));
@@ -354,8 +357,10 @@ pub(crate) fn fold_with_tail<S: HashSuite, B: CommitKernels>(
             }
             rounds.push(GrindingRound { poly, nonce });
         }
-    }
-    let mut message = backend.to_host(&combined_row);
+        sumcheck.bound_rows(backend, &row).concat()
+    } else {
+        backend.to_host(&combined_row)
+    };
     message.append(&mut tail);
     debug_assert_eq!(message.len(), params.clear_len());
     transcript.absorb_felts(label::MESSAGE, &message);
@@ -387,19 +392,20 @@ pub fn open_layers<B: CommitKernels>(
     positions: &[usize],
 ) -> Vec<TreeOpening<QM31>> {
     let mut blocks = positions.to_vec();
-    let mut out = Vec::with_capacity(codewords.len());
-    for (layer, (codeword, tree)) in codewords.iter().enumerate() {
+    let mut queries = Vec::with_capacity(codewords.len());
+    for (layer, (word, tree)) in codewords.iter().enumerate() {
         for block in &mut blocks {
             *block >>= STEP;
         }
         blocks.dedup();
-        let nodes = proof_nodes(params.layer_depth(layer as u32), &blocks);
-        out.push(TreeOpening {
-            symbols: backend.blocks_at(codeword, STEP, &blocks),
-            nodes: backend.nodes(tree, &nodes),
+        queries.push(BlockQueries::<B> {
+            word,
+            tree,
+            blocks: blocks.clone(),
+            nodes: proof_nodes(params.layer_depth(layer as u32), &blocks),
         });
     }
-    out
+    backend.open_blocks(&queries, STEP)
 }
 
 /// Computes the value of a `Tiles` claim from its weights and partial evaluations, for callers that

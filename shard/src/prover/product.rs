@@ -8,11 +8,13 @@
 
 use super::blinder::Blinder;
 use super::norm_products::{self, NormProducts};
+use super::product_stage::{EqPoint, ProductShape, ProductsByShape, Stage};
 use super::routed_product::RoutedProduct;
 use super::sparse_product::SparseProduct;
 use crate::kernels::proof::{
     EqVector, Evals, FoldedWeights, ProofKernels, Sum, Weights, join_all_digits,
 };
+use crate::kernels::stages::{STAGE_ROUNDS, StageKernels};
 use crate::kernels::tiles::MIN_TILE_K_LOG;
 use obelysk_protocol::circuit::segment::{
     Circuit, Coord, Eval, Factor, MatrixShape, Product, log2_ceil,
@@ -35,6 +37,8 @@ struct FactorVectors<'a, E> {
     tiles: Vec<E>,
     /// The eq factors. Products share those that are equal.
     eqs: Vec<E>,
+    /// The point of each.
+    eq_points: Vec<EqPoint>,
     /// The other public factors, and the gathered inputs of routed products.
     public: Vec<E>,
     /// The factors of each product.
@@ -131,7 +135,7 @@ pub(super) fn prove_witness<S: HashSuite, K: ProofKernels>(
     let mut vectors = build_vectors(backend, circuit, points, witness)?;
     // Each product's polynomial for the current round. The first round is computed up front.
     let mut evals: Vec<Evals> = vec![[ZERO; 4]; circuit.products.len()];
-    compute_round_evals(backend, circuit, &vectors, 0, None, false, &mut evals);
+    compute_round_evals(backend, circuit, &vectors, 0, None, &mut evals);
     let accumulators: Vec<QM31> = evals.iter().map(|e| e[0] + e[1]).collect();
     let accumulators = blinder.values(&accumulators);
     // Powers of one challenge batch the products.
@@ -143,29 +147,22 @@ pub(super) fn prove_witness<S: HashSuite, K: ProofKernels>(
     // The weighted sum of the products whose variables are all bound, each times prod (1 - kappa_j)
     // over the rounds since then.
     let mut finished = ZERO;
+    let stage_kernels = backend.stage_kernels();
+    let mut stage = Stage::default();
     for j in 0..circuit.product_vars() {
-        let mut batched = None;
-        if let Some(&r) = points.kappa.last() {
-            let running = (0..lambda.len()).filter(|&m| j < circuit.products[m].vars);
-            let mut products = running.map(|m| (factor_vectors(&vectors, m), lambda[m]));
-            if vectors.norms.claims.is_empty() {
-                batched = backend.weighted_product_round(&mut products);
+        let mut s = [ZERO; 4];
+        if let Some(kernels) = stage_kernels {
+            if j == stage.rounds.end {
+                stage = start_stage(backend, kernels, circuit, &vectors, &lambda, &points.kappa);
             }
-            compute_round_evals(
-                backend,
-                circuit,
-                &vectors,
-                j,
-                Some(r),
-                batched.is_some(),
-                &mut evals,
-            );
+            s = stage.round();
+        } else if let Some(&r) = points.kappa.last() {
+            compute_round_evals(backend, circuit, &vectors, j, Some(r), &mut evals);
         }
-        let mut s = batched.unwrap_or_default();
         for (m, product) in circuit.products.iter().enumerate() {
-            if j < product.vars && batched.is_none() {
+            if j < product.vars && stage_kernels.is_none() {
                 (0..4).for_each(|x| s[x] += lambda[m] * evals[m][x]);
-            } else if j == product.vars {
+            } else if j == product.vars && (j == 0 || stage_kernels.is_none()) {
                 finished += lambda[m] * evals[m][0];
             }
         }
@@ -175,9 +172,20 @@ pub(super) fn prove_witness<S: HashSuite, K: ProofKernels>(
         s[3] -= finished + finished;
         let poly = blinder.poly(&RoundPoly::<3>::from_values(&s));
         let r = sumcheck::round(transcript, "product.round", &poly);
-        fold_all(backend, &mut vectors, r);
+        rounds.push(poly);
         finished *= ONE - r;
         points.kappa.push(r);
+        if let Some(kernels) = stage_kernels {
+            finished += stage.bind(j, r);
+            if j + 1 < stage.rounds.end {
+                continue;
+            }
+            let challenges = &points.kappa[stage.rounds.clone()];
+            kernels.bind_stage(&mut unbound_vectors(backend, &mut vectors), challenges);
+        } else {
+            backend.fold_all(&mut unbound_vectors(backend, &mut vectors), r);
+            vectors.norms.bind(r);
+        }
         // Once the variables within a slab are bound, a sparse product continues as a dense one.
         for (sparse, index) in vectors
             .sparse
@@ -187,11 +195,10 @@ pub(super) fn prove_witness<S: HashSuite, K: ProofKernels>(
             [vectors.public[*index], vectors.claims[sparse.claim_index]] =
                 sparse.remaining_vectors(backend, columns, &points.kappa)?;
         }
-        if j + 1 == norm_products::ROUNDS {
+        if stage_kernels.is_some() || j + 1 == norm_products::ROUNDS {
             start_norm_vectors(backend, circuit, points, columns, &mut vectors)?;
         }
         start_token_rounds(backend, circuit, points, columns, &mut vectors)?;
-        rounds.push(poly);
     }
     let final_values = backend.round_sums(
         &vectors
@@ -218,6 +225,52 @@ pub(super) fn prove_witness<S: HashSuite, K: ProofKernels>(
     }
     let low = points.kappa_to(circuit.tile_k_log)?;
     Ok((proof, Some(backend.all_tile_values(&vectors.tiles, low))))
+}
+
+/// Computes the tables for the rounds after those of `kappa`. The stage ends early where a sparse or
+/// routed product gets other vectors.
+fn start_stage<K: ProofKernels>(
+    backend: &K,
+    kernels: &dyn StageKernels<K>,
+    circuit: &Circuit,
+    vectors: &FactorVectors<'_, K::Ext>,
+    lambda: &[QM31],
+    kappa: &[QM31],
+) -> Stage {
+    let j = kappa.len();
+    let mut end = circuit.product_vars().min(j + STAGE_ROUNDS);
+    let mut products = ProductsByShape::new();
+    for (m, product) in circuit.products.iter().enumerate() {
+        if product.vars <= j || vectors.norms.contains(m) {
+            continue;
+        }
+        let mut factors = factor_vectors(vectors, m);
+        let mut shape = ProductShape {
+            vars: product.vars,
+            len: backend.len(factors[0]),
+            eq: None,
+        };
+        if let FactorIndex::Eq(eq) = vectors.product_factors[m][0] {
+            shape.eq = Some(eq);
+            factors.remove(0);
+        }
+        products
+            .entry(shape)
+            .or_default()
+            .push((lambda[m], factors));
+    }
+    let routed = circuit.products.iter().filter_map(RoutedProduct::detect);
+    let switches = routed.map(|routed| routed.first_token_var);
+    for switch in switches.chain(vectors.sparse.iter().map(|(sparse, _)| sparse.slab_log)) {
+        if switch > j {
+            end = end.min(switch);
+        }
+    }
+    let mut stage = Stage::new(kernels, products, &vectors.eq_points, kappa, end);
+    for (&m, table) in &vectors.norms.matrices {
+        stage.add(circuit.products[m].vars, table.clone().scaled(lambda[m]));
+    }
+    stage
 }
 
 /// Switches the routed products whose channels and experts have just been bound to vectors over the
@@ -265,8 +318,9 @@ fn start_norm_vectors<K: ProofKernels>(
 ) -> Result<(), VerifyError> {
     let mut claims = BTreeMap::new();
     for claim in std::mem::take(&mut vectors.norms).claims {
-        let eval = norm_products::after_first_rounds(&circuit.claims[claim]);
-        let vars = eval.lo.len() + eval.hi.len() - norm_products::ROUNDS;
+        let rounds = points.kappa.len();
+        let eval = norm_products::after_first_rounds(&circuit.claims[claim], rounds);
+        let vars = eval.lo.len() + eval.hi.len() - rounds;
         claims.insert(claim, (eval, vars));
     }
     set_bound_claims(backend, points, columns, &claims, vectors)
@@ -298,21 +352,19 @@ fn set_bound_claims<K: ProofKernels>(
 }
 
 /// Computes every product's polynomial for round j, which follows challenge `r`. A product whose
-/// variables run out at round j gets its value, followed by zeros. If the round `is_batched`, only
-/// those values are computed.
+/// variables run out at round j gets its value, followed by zeros.
 fn compute_round_evals<K: ProofKernels>(
     backend: &K,
     circuit: &Circuit,
     vectors: &FactorVectors<'_, K::Ext>,
     j: usize,
     r: Option<QM31>,
-    is_batched: bool,
     evals: &mut [Evals],
 ) {
     let basis = r.map(lagrange_basis);
     let mut sums = Vec::with_capacity(circuit.products.len());
     for (m, (product, e)) in circuit.products.iter().zip(&*evals).enumerate() {
-        if j < product.vars && !is_batched && !vectors.norms.contains(m) {
+        if j < product.vars && !vectors.norms.contains(m) {
             sums.push(Sum::Product(
                 factor_vectors(vectors, m),
                 basis.map(|basis| inner(e, &basis)),
@@ -324,7 +376,7 @@ fn compute_round_evals<K: ProofKernels>(
     vectors.norms.write_round(evals);
     let mut values = backend.round_sums(&sums).into_iter();
     for (m, (product, e)) in circuit.products.iter().zip(evals).enumerate() {
-        if j < product.vars && !is_batched && !vectors.norms.contains(m) {
+        if j < product.vars && !vectors.norms.contains(m) {
             *e = values.next().unwrap_or_default();
         } else if j == product.vars {
             *e = [
@@ -387,9 +439,11 @@ fn build_vectors<'a, K: ProofKernels>(
         .iter()
         .map(|column| backend.in_memory(column))
         .collect();
-    let norms = host_columns
-        .and_then(|columns| NormProducts::new(circuit, points, &columns))
-        .unwrap_or_default();
+    let norms = match backend.stage_kernels() {
+        Some(kernels) => NormProducts::for_stage(kernels, circuit, points, columns),
+        None => host_columns.and_then(|columns| NormProducts::new(circuit, points, &columns)),
+    };
+    let norms = norms.unwrap_or_default();
     // These claims get their vectors later.
     let sparse_claims: BTreeSet<usize> = sparse
         .iter()
@@ -472,11 +526,13 @@ fn build_vectors<'a, K: ProofKernels>(
         }
         terms.push(factor_indices);
     }
+    let eq_points = eq_factors.resolve(points)?;
     Ok(FactorVectors {
         claims,
         weights: folded.vectors,
         tiles: folded.tiles,
-        eqs: eq_factors.vectors(backend, points)?,
+        eqs: eq_factors.vectors(backend, &eq_points),
+        eq_points,
         public,
         product_factors: terms,
         sparse: sparse_products,
@@ -508,20 +564,19 @@ impl<'a> EqFactors<'a> {
         })
     }
 
-    fn vectors<K: ProofKernels>(
-        &self,
-        backend: &K,
-        points: &Points,
-    ) -> Result<Vec<K::Ext>, VerifyError> {
-        let resolved = self.factors.iter().map(|f| points.resolve(f.coords));
-        let resolved: Vec<Vec<QM31>> = resolved.collect::<Result<_, _>>()?;
-        let vectors: Vec<_> = self
-            .factors
-            .iter()
-            .zip(&resolved)
-            .map(|(factor, point)| EqVector::among(point, factor.offset, factor.vars))
-            .collect();
-        Ok(backend.eq_all(&vectors))
+    fn resolve(&self, points: &Points) -> Result<Vec<EqPoint>, VerifyError> {
+        let resolve = |&EqFactor { coords, offset, .. }: &EqFactor<'_>| {
+            let point = points.resolve(coords)?;
+            Ok(EqPoint { offset, point })
+        };
+        self.factors.iter().map(resolve).collect()
+    }
+
+    fn vectors<K: ProofKernels>(&self, backend: &K, resolved: &[EqPoint]) -> Vec<K::Ext> {
+        let factors = self.factors.iter().zip(resolved);
+        let vectors =
+            factors.map(|(factor, eq)| EqVector::among(&eq.point, eq.offset, factor.vars));
+        backend.eq_all(&vectors.collect::<Vec<_>>())
     }
 }
 
@@ -621,16 +676,17 @@ fn public_vector<K: ProofKernels>(
     })
 }
 
-/// Folds every vector that still has a variable.
-fn fold_all<K: ProofKernels>(backend: &K, vectors: &mut FactorVectors<'_, K::Ext>, r: QM31) {
-    let mut unbound: Vec<&mut K::Ext> = vectors
+/// Returns the vectors that still have a variable.
+fn unbound_vectors<'a, K: ProofKernels>(
+    backend: &K,
+    vectors: &'a mut FactorVectors<'_, K::Ext>,
+) -> Vec<&'a mut K::Ext> {
+    vectors
         .claims
         .iter_mut()
         .chain(&mut vectors.weights)
         .chain(&mut vectors.eqs)
         .chain(&mut vectors.public)
         .filter(|v| backend.len(v) > 1)
-        .collect();
-    backend.fold_all(&mut unbound, r);
-    vectors.norms.bind(r);
+        .collect()
 }

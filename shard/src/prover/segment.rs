@@ -69,20 +69,9 @@ pub(crate) fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
     matrices: impl Into<Weights<'a, K>>,
     grinder: &dyn Grinder<S>,
 ) -> Result<(ClaimsProof, PendingOpening), VerifyError> {
-    let overlap = Overlap {
-        leaves: None,
-        before_planning: &mut || (),
-    };
-    prove_overlapped(
-        transcript,
-        blinder,
-        backend,
-        input,
-        columns,
-        matrices.into(),
-        grinder,
-        overlap,
-        None,
+    let matrices = matrices.into();
+    prove_steps(
+        transcript, blinder, backend, input, columns, matrices, grinder, None,
     )
 }
 
@@ -99,26 +88,14 @@ pub fn prove_indexed<S: HashSuite, K: ProofKernels>(
     grinder: &dyn Grinder<S>,
     scores: Option<&mut HistogramProver<'_, K>>,
 ) -> Result<(ClaimsProof, PendingOpening), VerifyError> {
-    let overlap = Overlap {
-        leaves: None,
-        before_planning: &mut || (),
-    };
     let blinder = Blinder::Clear;
-    prove_overlapped(
-        transcript, blinder, backend, input, columns, matrices, grinder, overlap, scores,
+    prove_steps(
+        transcript, blinder, backend, input, columns, matrices, grinder, scores,
     )
 }
 
-/// How a segment's proof overlaps those of its neighbours on a GPU.
-pub(crate) struct Overlap<'a, K: ProofKernels> {
-    /// The LogUp leaves, if they were computed during the previous segment.
-    pub leaves: Option<K::Fractions>,
-    /// Queues other kernels, which run while the host plans the final sumcheck.
-    pub before_planning: &'a mut dyn FnMut(),
-}
-
-/// Like [`prove_blinded`], with an overlap, and with the steps of any indexed scores.
-pub(crate) fn prove_overlapped<S: HashSuite, K: ProofKernels>(
+/// Like [`prove_blinded`], with the steps of any indexed scores.
+fn prove_steps<S: HashSuite, K: ProofKernels>(
     transcript: &mut Transcript<S>,
     mut blinder: Blinder<'_>,
     backend: &K,
@@ -126,15 +103,13 @@ pub(crate) fn prove_overlapped<S: HashSuite, K: ProofKernels>(
     columns: &[K::Base],
     matrices: Weights<'_, K>,
     grinder: &dyn Grinder<S>,
-    overlap: Overlap<'_, K>,
     scores: Option<&mut HistogramProver<'_, K>>,
 ) -> Result<(ClaimsProof, PendingOpening), VerifyError> {
     let circuit = input.circuit;
     // `alpha` compresses a lookup tuple into a fingerprint; `beta` is LogUp's evaluation point.
     let (alpha, beta) = open_fork(transcript, input);
     let (layers, leaf_claim) = tracing::info_span!("logup").in_scope(|| {
-        let compute_leaves = || backend.leaves(circuit, columns, alpha, beta);
-        let leaves = || overlap.leaves.unwrap_or_else(compute_leaves);
+        let leaves = || backend.leaves(circuit, columns, alpha, beta);
         logup::prove_tree(transcript, backend, circuit, leaves, &mut blinder)
     });
     // `rho` is the point of the lookup and constraint claims. The product sumcheck fills in its own
@@ -166,7 +141,6 @@ pub(crate) fn prove_overlapped<S: HashSuite, K: ProofKernels>(
     // The claims on attention weights that have no column become claims on their indices.
     let index_claims = scores.map(|it| it.prove(transcript, backend, columns, &points, grinder));
     let index_claims = index_claims.transpose()?.unwrap_or_default();
-    (overlap.before_planning)();
     let _span = tracing::info_span!("final").entered();
     let lambda = transcript.draw_with_degree("final.lambda", item_count(circuit));
     let mut plan = plan(

@@ -80,7 +80,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 break;
             };
             let next_index = order.get(step + 1).copied();
-            let span = self.reduce_span(index, next_index, input, |committed, _, phases| {
+            let span = self.reduce_span(index, next_index, input, |committed, phases| {
                 if let Some(root) = value_root {
                     committed.set_tree_root(root);
                 }
@@ -167,16 +167,7 @@ fn prove_claims<S: HashSuite, B: Backend>(
     phases: &mut Phases,
 ) -> Result<(SegmentClaims, Fork<S>), JobError> {
     let (claims, mut fork) = phases.time("prove", || {
-        job::prove_forked(
-            backend,
-            model,
-            statement,
-            seeds,
-            segment,
-            committed,
-            None,
-            &mut || (),
-        )
+        job::prove_forked(backend, model, statement, seeds, segment, committed)
     })?;
     // The receiver of a group's piece verifies all of it, so no replay is needed there.
     if backend.own_memory().is_none() && !model.registered.is_grouped() {

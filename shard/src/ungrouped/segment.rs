@@ -138,17 +138,7 @@ pub(crate) fn prove_with_seeds<S: HashSuite, B: Backend>(
     segment: usize,
     committed: &Committed<B>,
 ) -> Result<SegmentClaims, JobError> {
-    prove_forked(
-        backend,
-        model,
-        statement,
-        seeds,
-        segment,
-        committed,
-        None,
-        &mut || (),
-    )
-    .map(|(claims, _)| claims)
+    prove_forked(backend, model, statement, seeds, segment, committed).map(|(claims, _)| claims)
 }
 
 /// Opens a segment's claims. The transcript fork is replayed from the claims, so any machine that

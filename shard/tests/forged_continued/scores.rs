@@ -14,7 +14,7 @@ use obelysk_protocol::verifier::opening::OpeningError;
 use obelysk_protocol::verifier::points::Points;
 use obelysk_protocol::verifier::{Rejection, VerifyError, VerifyOptions, verify};
 use obelysk_shard::kernels::CommitKernels;
-use obelysk_shard::kernels::indices::IndexKernels;
+use obelysk_shard::kernels::indices::{IndexKernels, WeightedColumns};
 use obelysk_shard::kernels::proof::ProofKernels;
 use obelysk_shard::kernels::simd::{Column, Fractions, Simd, SimdExt};
 use std::cell::{Cell, RefCell};
@@ -222,21 +222,22 @@ impl IndexKernels<Simd> for LyingKernels {
         Ok(blocks)
     }
 
-    fn add_to_histogram(
-        &self,
-        columns: &[&Column],
-        point: &[QM31],
-        factor: QM31,
-        out: &mut [QM31],
-    ) {
-        let (mut point, mut factor) = (point.to_vec(), factor);
-        if self.lie == Lie::OtherPoint {
-            let (other, scale) = other_coordinate(point[0]);
-            point[0] = other;
-            factor *= scale;
-        }
+    fn add_to_histogram(&self, trees: &[WeightedColumns<'_, Column>], out: &mut [QM31]) {
         let add = |is_forged, rows: &mut [QM31]| {
-            (self.simd).add_to_histogram(&self.columns(columns, is_forged), &point, factor, rows);
+            for tree in trees {
+                let (mut point, mut factor) = (tree.point.to_vec(), tree.factor);
+                if self.lie == Lie::OtherPoint {
+                    let (other, scale) = other_coordinate(point[0]);
+                    point[0] = other;
+                    factor *= scale;
+                }
+                let tree = WeightedColumns {
+                    columns: self.columns(&tree.columns, is_forged),
+                    point: &point,
+                    factor,
+                };
+                self.simd.add_to_histogram(&[tree], rows);
+            }
         };
         let forged = &mut *self.forged_histogram.borrow_mut();
         forged.resize(out.len(), ZERO);

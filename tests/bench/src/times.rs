@@ -79,6 +79,10 @@ pub fn run(out: &Out, home: &HomeFolder, file: &Path) -> Result<()> {
             for (spec, group) in specs.iter().zip(&groups) {
                 text += &format_times(spec, group);
             }
+            // With still less memory, the tiles would be too small to be of use.
+            if !groups[0].weights_resident {
+                break;
+            }
         }
     }
     std::fs::write(file, text).with_context(|| format!("cannot write {}", file.display()))?;

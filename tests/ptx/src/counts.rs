@@ -118,7 +118,8 @@ pub struct Counts {
     /// The most instructions that any warp executed.
     pub longest_warp: u64,
     /// The most times that any warp waited for global memory. The loads of one basic block count
-    /// as one wait, because a GPU issues them together.
+    /// as one wait, because a GPU issues them together. Asynchronous copies count at each
+    /// `cp.async.wait_group`.
     pub most_load_waits: u64,
     /// Loads from global memory.
     pub loads: Traffic,

@@ -189,9 +189,23 @@ pub(crate) enum Code {
     Scalar(Function, Type),
     Access(Access),
     Fence,
+    AsyncCopy(AsyncCopy),
     Collective(Collective),
     /// The number of threads whose predicate was true at the last barrier.
     BarrierCount,
+}
+
+/// A step in the life of an asynchronous copy to shared memory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum AsyncCopy {
+    /// Follows the load of the source, for which the warp does not wait.
+    Loaded,
+    /// Hides this many bytes that were just stored. It reads the address as the store does.
+    Start(u8),
+    /// Ends a thread's group of copies.
+    Commit,
+    /// Completes all but this many of a thread's last groups.
+    Wait(u32),
 }
 
 /// An operation across the lanes of a warp.
@@ -203,6 +217,8 @@ pub(crate) enum Collective {
     Reduce(Combine, Type),
     Match,
     MatrixProduct(Signs),
+    /// Deals out the rows of four words that the lanes have loaded for `ldmatrix.x4`.
+    Fragments,
 }
 
 /// An operation with its register slots. The arrays fit a matrix product, which has the most.

@@ -16,7 +16,7 @@ use crate::replies::clip;
 
 /// The time of a layer on a GPU that has not measured it. It is
 /// the estimate for an RTX 4090.
-const ASSUMED_LAYER_US: u64 = 440_000;
+const ASSUMED_LAYER_US: u64 = 180_000;
 
 impl Retest {
     /// Describes the retest to an operator.

@@ -1,27 +1,48 @@
-// Attention over paged KV caches. Query heads are grouped by their KV head, and each head has its
-// `dim` channels in the model's order, padded with zeros to `padded_dim`, a multiple of 8.
+// Attention over paged KV caches, in three kernels: the logits, their weights and the weighted sums
+// of values. The exact normaliser needs all of a query's logits before any weight, so logits are
+// stored. Keys and values are each read once for a tile of queries.
+//
+// Each head has its `dim` channels in the model's order, padded with zeros to `padded_dim`, a multiple
+// of 16. Query `row * group + h` is the h-th query head of each KV head. Queries, logits and sums are
+// indexed by query and then by KV head.
 //
 // A page holds PAGE_POSITIONS positions of one sequence, for every layer and KV head: first the
-// head's keys and then its values. Keys are indexed by run of 8 channels, position and channel, and
-// values by position and channel, so that neighbouring threads read neighbouring bytes of both.
+// head's keys and then its values. Each is the left operand of a product, whose lines are the
+// positions of keys and the channels of values. It is indexed by run of 16 inputs, byte and line.
+
+// The keys or the values of one head in a page.
+struct PageMatrix {
+    unsigned char* data;
+    u32 lines;
+
+    __device__ __forceinline__ unsigned char* run(u32 line, u32 index) const { return data + 16 * (2 * index * lines + line); }
+
+    __device__ __forceinline__ Digits load(u32 line, u32 index) const { return load_digits(run(line, index), 16 * lines); }
+
+    __device__ __forceinline__ void store(u32 line, u32 k, i32 v) const {
+        unsigned char* low = run(line, k / 16) + k % 16;
+        low[0] = (unsigned char)v;
+        low[16 * lines] = (unsigned char)(v >> 8);
+    }
+};
 
 // The layout of the heads, and the layer's place in a page.
 struct Heads {
-    u32 kv_heads, group, padded_dim, layer;
+    u32 kv_heads, padded_dim, layer;
 
-    __device__ __forceinline__ short* keys(u64 page, u32 kv_head) const {
-        return (short*)page + ((u64)layer * kv_heads + kv_head) * 2 * PAGE_POSITIONS * padded_dim;
+    __device__ __forceinline__ PageMatrix keys(u64 page, u32 kv_head) const {
+        return PageMatrix{(unsigned char*)page + (u64)(layer * kv_heads + kv_head) * (4 * PAGE_POSITIONS * padded_dim), PAGE_POSITIONS};
     }
 
-    __device__ __forceinline__ short* values(u64 page, u32 kv_head) const { return keys(page, kv_head) + PAGE_POSITIONS * padded_dim; }
+    __device__ __forceinline__ PageMatrix values(u64 page, u32 kv_head) const { return PageMatrix{keys(page, kv_head).data + 2 * PAGE_POSITIONS * padded_dim, padded_dim}; }
 };
 
 // Rounds and rotates the query, key and value projections, stores the keys and values in the
 // caches, and clears `mix` and any `low_mix`. A thread handles one of the `n` padded channels. `sources` gives each
 // channel's index in a row of `acc`. `rotations` has the cosine and sine of each row and pair of
 // channels, with 14 fractional bits, and is null without RoPE.
-extern "C" __global__ void store_heads(const u32* acc, const u32* bias, const u32* sources, const short* rotations, const Row* rows, const u64* pages, u32 kv_heads, u32 group, u32 padded_dim, u32 layer, u32 dim, u32 n, short* queries, u32* mix, u32* low_mix) {
-    Heads heads{kv_heads, group, padded_dim, layer};
+extern "C" __global__ void store_heads(const u32* acc, const u32* bias, const u32* sources, const short* rotations, const Row* rows, const u64* pages, u32 kv_heads, u32 group, u32 padded_dim, u32 layer, u32 dim, u32 n, unsigned char* queries, u32* mix, u32* low_mix) {
+    Heads heads{kv_heads, padded_dim, layer};
     u32 i = thread_index(), query_heads = kv_heads * group, all_heads = query_heads + 2 * kv_heads;
     if (i >= n) return;
     u32 c = i % padded_dim, head = i / padded_dim % all_heads, row = i / padded_dim / all_heads;
@@ -39,240 +60,202 @@ extern "C" __global__ void store_heads(const u32* acc, const u32* bias, const u3
         }
     }
     if (head < query_heads) {
-        u64 at = ((u64)row * query_heads + head) * padded_dim + c;
-        queries[at] = (short)v;
+        u32 index = (row * group + head % group) * kv_heads + head / group;
+        u64 at = (u64)index * padded_dim + c;
+        put_digits(queries, padded_dim, index, c, v);
         mix[at] = 0;
         if (low_mix) low_mix[at] = 0;
         return;
     }
     u32 position = rows[row].position, slot = position % PAGE_POSITIONS, kv_head = (head - query_heads) % kv_heads;
     u64 page = pages[rows[row].first_page + position / PAGE_POSITIONS];
-    if (is_value) heads.values(page, kv_head)[slot * padded_dim + c] = (short)v;
-    else heads.keys(page, kv_head)[(c / 8 * PAGE_POSITIONS + slot) * 8 + c % 8] = (short)v;
+    PageMatrix matrix = is_value ? heads.values(page, kv_head) : heads.keys(page, kv_head);
+    matrix.store(is_value ? c : slot, is_value ? slot : c, v);
+    if (slot > 0) return;
+    // Products and copies read whole pages, so a page's first row clears the unused slots.
+#pragma unroll 1
+    for (slot = rows[row].end - position; slot < PAGE_POSITIONS; slot++) matrix.store(is_value ? c : slot, is_value ? slot : c, 0);
 }
 
 // Returns the first position that a query attends to. A window of 0 is unlimited.
 __device__ __forceinline__ u32 first_visible(u32 position, u32 window) { return window && position >= window ? position + 1 - window : 0; }
 
-// Returns the index of a query head's first score. It has one for every position up to its own.
-__device__ __forceinline__ u64 first_score(const Row& row, u32 query_heads, u32 head) {
-    return row.earlier_positions * query_heads + (u64)head * (row.position + 1);
-}
+// Consecutive queries whose rows have consecutive positions in one page. Each has a logit for every
+// position up to the end of that page.
+struct __align__(8) QueryTile {
+    // The logits of all earlier queries for one KV head.
+    u64 earlier_logits;
+    u32 first_query, count;
+    // These are the fields of the first query's `Row`.
+    u32 first_page, position;
 
-// The work of one block: one page of one KV head, for some of one row's query heads that share it.
+    __device__ __forceinline__ u32 end_page() const { return position / PAGE_POSITIONS + 1; }
+
+    // Returns the first page that a row in the tile's page may attend to.
+    __device__ __forceinline__ u32 start_page(u32 window) const { return first_visible(position / PAGE_POSITIONS * PAGE_POSITIONS, window) / PAGE_POSITIONS; }
+
+    // Returns the index of the first logit in a page, for one of the tile's queries.
+    __device__ __forceinline__ u64 first_logit(u32 kv_heads, u32 kv_head, u32 query, u32 page) const {
+        return earlier_logits * kv_heads + ((u64)(query * kv_heads + kv_head) * end_page() + page) * PAGE_POSITIONS;
+    }
+};
+
+// The work of one block of a product: up to `share` pages of one KV head, for one tile.
 struct PageTask {
-    u32 kv_head;
-    // The number of query heads.
-    u32 heads;
-    // The slots of the page that the row attends to. If there are none, the other fields are unset.
-    u32 first_slot, end_slot;
-    u64 page;
-    // Index of the first query head's channels, and of its score for slot 0.
-    u64 channels, scores;
-    // Distance between the scores of two query heads.
-    u32 score_stride;
+    Heads heads;
+    u32 kv_head, queries;
+    // The addresses of the pages. There may be none.
+    const u64* pages;
+    u32 page_count;
+    bool has_all_pages;
+    // The index of the first query among all queries and KV heads.
+    u32 first_head;
+    // The index of its first logit, and the distance to that of the next query.
+    u64 first_logit;
+    u32 logit_stride;
 };
 
-__device__ __forceinline__ PageTask page_task(const Row* rows, const u64* pages, Heads heads, u32 window, u32 pages_per_row, u32 block_heads) {
-    PageTask task = {};
-    u32 parts = (heads.group + block_heads - 1) / block_heads, block = blockIdx.x / parts, first_head = blockIdx.x % parts * block_heads;
-    u32 row_index = block / heads.kv_heads / pages_per_row, query_heads = heads.kv_heads * heads.group;
-    Row row = rows[row_index];
-    u32 first = first_visible(row.position, window), page = first / PAGE_POSITIONS + block / heads.kv_heads % pages_per_row;
-    u32 start = page * PAGE_POSITIONS;
-    if (start > row.position) return task;
-    task.kv_head = block % heads.kv_heads;
-    task.heads = smaller(block_heads, heads.group - first_head);
-    first_head += task.kv_head * heads.group;
-    task.first_slot = first > start ? first - start : 0;
-    task.end_slot = smaller(PAGE_POSITIONS, row.position + 1 - start);
-    task.page = pages[row.first_page + page];
-    task.channels = ((u64)row_index * query_heads + first_head) * heads.padded_dim;
-    task.scores = first_score(row, query_heads, first_head) + start;
-    task.score_stride = row.position + 1;
-    return task;
+// Neighbouring blocks have neighbouring tiles, which often read the same pages.
+__device__ __forceinline__ PageTask page_task(u32 block, const QueryTile* tiles, u32 tile_count, const u64* pages, Heads heads, u32 window, u32 share) {
+    QueryTile tile = tiles[block % tile_count];
+    u32 kv_head = block / tile_count % heads.kv_heads, start = tile.start_page(window), end = tile.end_page();
+    u32 first = smaller(start + block / tile_count / heads.kv_heads * share, end);
+    return PageTask{heads, kv_head, tile.count, pages + tile.first_page + first, smaller(share, end - first), end - start <= share,
+                    tile.first_query * heads.kv_heads + kv_head, tile.first_logit(heads.kv_heads, kv_head, 0, first), heads.kv_heads * end * PAGE_POSITIONS};
 }
 
-// One factor for each of HEADS query heads, which a thread reads with vector loads.
-template <u32 HEADS>
-struct alignas(HEADS < 4 ? 4 * HEADS : 16) Factors { u32 of[HEADS]; };
+// Decoding is bound by reading the cache, and has short blocks. Two on a multiprocessor hide each
+// other's waits.
+typedef Tile<DECODE_QUERIES, 2, 8, false> DecodeTile;
+typedef Tile<PREFILL_QUERIES, 1, 32, true> PrefillTile;
 
-// Adds the products of two packed 16-bit values with their factors to two sets of sums.
-template <u32 HEADS>
-__device__ __forceinline__ void add_pair(u32 pair, Factors<HEADS> first, Factors<HEADS> second, u32 (&first_sums)[HEADS], u32 (&second_sums)[HEADS]) {
-#pragma unroll
-    for (u32 h = 0; h < HEADS; h++) {
-        first_sums[h] += first.of[h] * (u32)(i32)(short)pair;
-        second_sums[h] += second.of[h] * (u32)((i32)pair >> 16);
-    }
-}
+// The operands of the logits. A tile's lines are two pages, and each such pair takes `pair_rounds`.
+template <u32 DEPTH>
+struct KeysAndQueries {
+    static constexpr bool LEFT_LOW_IS_SIGNED = false, RIGHT_HIGH_IS_SIGNED = true;
+    const PageTask& task;
+    const unsigned char* queries;
+    u32 pair_rounds;
 
-// Computes the logits of a page for HEADS query heads at a time. A thread handles one position.
-template <u32 HEADS>
-__device__ __forceinline__ void page_logits(const PageTask& task, Heads heads, const short* queries, const CapPoint* cap, u32 shift, i32* scores) {
-    Factors<HEADS>* factors = shared_array<Factors<HEADS>>();
-    const Bytes16* keys = (const Bytes16*)heads.keys(task.page, task.kv_head) + threadIdx.x;
-    bool is_visible = threadIdx.x >= task.first_slot && threadIdx.x < task.end_slot;
-#pragma unroll 1
-    for (u32 head = 0; head < task.heads; head += HEADS) {
-        u32 sums[HEADS] = {};
-#pragma unroll 1
-        for (u32 start = 0; start < heads.padded_dim; start += SHARED_CHANNELS) {
-            u32 channels = smaller(SHARED_CHANNELS, heads.padded_dim - start);
-            __syncthreads();
-#pragma unroll 1
-            for (u32 c = threadIdx.x; c < channels; c += PAGE_POSITIONS) {
-                // Heads past the last are read as the last, and their sums are discarded.
-                Factors<HEADS> query;
-#pragma unroll
-                for (u32 h = 0; h < HEADS; h++) query.of[h] = (u32)(i32)queries[task.channels + smaller(head + h, task.heads - 1) * heads.padded_dim + start + c];
-                factors[c] = query;
-            }
-            __syncthreads();
-#pragma unroll (HEADS <= FEW_HEADS ? 8 : 4)
-            for (u32 run = 0; run < (is_visible ? channels / 8 : 0); run++) {
-                Bytes16 key = keys[(start / 8 + run) * PAGE_POSITIONS];
-                const u32 pairs[4] = {key.x, key.y, key.z, key.w};
-#pragma unroll
-                for (u32 i = 0; i < 4; i++) add_pair<HEADS>(pairs[i], factors[8 * run + 2 * i], factors[8 * run + 2 * i + 1], sums, sums);
-            }
-        }
-#pragma unroll
-        for (u32 h = 0; h < HEADS; h++)
-            if (is_visible && head + h < task.heads) scores[task.scores + (u64)(head + h) * task.score_stride + threadIdx.x] = (i32)soft_cap(cap, sums[h]) >> shift;
-    }
-}
+    __device__ __forceinline__ u32 run(u32 round, u32 d) const { return (round % pair_rounds * DEPTH + d) * 4 + threadIdx.x % 4; }
+    __device__ __forceinline__ u32 stored_run(u32 round, u32 d) const { return smaller(run(round, d), task.heads.padded_dim / 16 - 1); }
+    __device__ __forceinline__ bool exists(u32 round, u32 d) const { return run(round, d) < task.heads.padded_dim / 16; }
+    __device__ __forceinline__ const unsigned char* column(u32 c) const { return queries + 2ull * (task.first_head + c * task.heads.kv_heads) * task.heads.padded_dim; }
+    __device__ __forceinline__ Digits right(u32 round, u32 d, const unsigned char* start) const { return load_digits(start + 16 * stored_run(round, d), task.heads.padded_dim); }
 
-// Computes the attention logits: the capped scores without their low `shift` bits. A block of
-// PAGE_POSITIONS threads handles one `PageTask`.
-extern "C" __global__ void attention_logits(const Row* rows, const u64* pages, u32 kv_heads, u32 group, u32 padded_dim, u32 layer, u32 window, u32 pages_per_row, u32 block_heads, const short* queries, const CapPoint* cap, u32 shift, i32* scores) {
-    Heads heads{kv_heads, group, padded_dim, layer};
-    PageTask task = page_task(rows, pages, heads, window, pages_per_row, block_heads);
-    if (task.end_slot == 0) return;
-    if (block_heads <= FEW_HEADS) page_logits<FEW_HEADS>(task, heads, queries, cap, shift, scores);
-    else if (block_heads <= HEADS_AT_ONCE / 2) page_logits<HEADS_AT_ONCE / 2>(task, heads, queries, cap, shift, scores);
-    else page_logits<HEADS_AT_ONCE>(task, heads, queries, cap, shift, scores);
-}
-
-__device__ __forceinline__ u32 attention_weight(const u32* exponentials, i64 lambda, i32 logit) {
-    // The table is read in any case, so that the reads of several logits overlap.
-    bool is_listed = lambda - logit < EXPONENTIALS;
-    return exponentials[is_listed ? (u32)(lambda - logit) : 0] * is_listed;
-}
-
-// A thread's part of the logits of a softmax: every blockDim.x-th from `first`, and perhaps a sink.
-struct Logits {
-    const i32* values;
-    u32 first, end;
-    bool has_sink;
-    i32 sink;
-
-    // Calls visit(index, logit, count) for each logit, in batches whose loads overlap. Where the
-    // last batch is short, its first logit is repeated with a count of 0.
-    template <typename VISIT>
-    __device__ __forceinline__ void for_each(VISIT visit) const {
-#pragma unroll 1
-        for (u32 start = first; start < end; start += ELEMENTS_PER_THREAD * blockDim.x) {
-            u32 indices[ELEMENTS_PER_THREAD];
-            i32 batch[ELEMENTS_PER_THREAD];
-#pragma unroll
-            for (u32 i = 0; i < ELEMENTS_PER_THREAD; i++) {
-                indices[i] = start + i * blockDim.x < end ? start + i * blockDim.x : start;
-                batch[i] = values[indices[i]];
-            }
-#pragma unroll
-            for (u32 i = 0; i < ELEMENTS_PER_THREAD; i++) visit(indices[i], batch[i], (u32)(i == 0 || indices[i] != start));
-        }
+    __device__ __forceinline__ Digits left(u32 round, u32 d, u32 line) const {
+        u64 page = task.pages[smaller(round / pair_rounds * 2 + threadIdx.x / (BLOCK_THREADS / 2), task.page_count - 1)];
+        return task.heads.keys(page, task.kv_head).load(line % PAGE_POSITIONS, stored_run(round, d));
     }
 };
 
-// Returns the smallest lambda, not below any logit of the block, at which the exponentials at
-// lambda - logit sum to at most the first of them.
-__device__ __forceinline__ i64 softmax_normaliser(const u32* exponentials, Logits logits) {
-    u64* shared = shared_array<u64>();
-    u64 least = logits.has_sink ? descending((u32)logits.sink) : ~0u;
-    logits.for_each([&](u32, i32 logit, u32) { least = smaller((u32)least, descending((u32)logit)); });
-    i64 largest = (i32)descending((u32)block_reduce(least, Least(), shared));
-    NormaliserSearch search(EXPONENTIALS, exponentials[0]);
-#pragma unroll 1
-    while (!search.is_done()) {
-        i64 lambda = largest + search.probe;
-        u64 mass = logits.has_sink ? attention_weight(exponentials, lambda, logits.sink) : 0;
-        logits.for_each([&](u32, i32 logit, u32 count) { mass += count * attention_weight(exponentials, lambda, logit); });
-        search.record(block_reduce(mass, Add(), shared));
+// Computes the capped scores without their low `shift` bits, also for positions that are not visible.
+template <typename TILE>
+__device__ __forceinline__ void page_logits(const PageTask& task, const unsigned char* queries, const CapPoint* cap, u32 shift, i32* logits) {
+    static_assert(TILE_LINES == 2 * PAGE_POSITIONS && STEP_INPUTS == PAGE_POSITIONS, "a tile has two pages of keys, and a step one of values");
+    if (task.page_count == 0) return;
+    u32 pair_rounds = divide_up(task.heads.padded_dim, TILE::ROUND_STEPS * STEP_INPUTS), positions = task.page_count * PAGE_POSITIONS;
+    KeysAndQueries<TILE::ROUND_STEPS> source{task, queries, pair_rounds};
+    TILE::multiply(source, positions, task.queries, divide_up(positions, TILE_LINES) * pair_rounds, [&](u32 round, typename TILE::Sums& sums) {
+        u32 start = round / pair_rounds * TILE_LINES;
+        if (round % pair_rounds + 1 < pair_rounds || start + sums.first_line >= positions) return;
+        i32* first = logits + task.first_logit + start;
+        // Hides the stride from the compiler, which would keep every query's offset in registers.
+        u32 stride = task.logit_stride;
+        asm volatile("" : "+r"(stride));
+        auto store = [&](u32 line, u32 query, u32 score) { (first + (u64)query * stride)[line] = (i32)score >> shift; };
+        if (cap) sums.for_each(~0u, task.queries, [&](u32 line, u32 query, u32 score) { store(line, query, soft_cap(cap, score)); });
+        else sums.for_each(~0u, task.queries, store);
+        sums = {sums.first_line, 0, {}};
+    });
+}
+
+extern "C" __global__ void decode_logits(const QueryTile* tiles, u32 tile_count, const u64* pages, u32 kv_heads, u32 padded_dim, u32 layer, u32 window, u32 share, const unsigned char* queries, const CapPoint* cap, u32 shift, i32* logits) {
+    page_logits<DecodeTile>(page_task(blockIdx.x, tiles, tile_count, pages, Heads{kv_heads, padded_dim, layer}, window, share), queries, cap, shift, logits);
+}
+
+extern "C" __global__ void prefill_logits(const QueryTile* tiles, u32 tile_count, const u64* pages, u32 kv_heads, u32 padded_dim, u32 layer, u32 window, u32 share, const unsigned char* queries, const CapPoint* cap, u32 shift, i32* logits) {
+    page_logits<PrefillTile>(page_task(blockIdx.x, tiles, tile_count, pages, Heads{kv_heads, padded_dim, layer}, window, share), queries, cap, shift, logits);
+}
+
+// Replaces the logits of one query and KV head in each block with their weights. A tile has blocks for
+// `tile_queries` queries. `sinks` has one more logit for each query head, or is null.
+extern "C" __global__ void attention_weights(const QueryTile* tiles, u32 tile_queries, u32 kv_heads, u32 group, u32 window, const i32* sinks, const u32* exponentials, u32 is_fine, i32* logits) {
+    QueryTile tile = tiles[blockIdx.x / kv_heads / tile_queries];
+    u32 kv_head = blockIdx.x % kv_heads, query = blockIdx.x / kv_heads % tile_queries;
+    if (query >= tile.count) return;
+    u32 place = tile.first_query % group + query, position = tile.position + place / group;
+    u32 page = tile.start_page(window), start = page * PAGE_POSITIONS;
+    i32 sink = sinks && threadIdx.x == 0 ? sinks[kv_head * group + place % group] : NO_LOGIT;
+    StoredLogits row{(Quad*)(logits + tile.first_logit(kv_heads, kv_head, query, page)), (tile.end_page() - page) * (PAGE_POSITIONS / 4), first_visible(position, window) - start, position - start};
+    if (row.quads <= FEW_QUADS * blockDim.x) row.replace_with_weights<FEW_QUADS>(exponentials, is_fine, sink);
+    else row.replace_with_weights<HELD_QUADS>(exponentials, is_fine, sink);
+}
+
+// The operands of the weighted sums. A step is a page. A query has 2^is_fine columns, as
+// `StoredLogits` describes.
+template <u32 DEPTH>
+struct ValuesAndWeights {
+    static constexpr bool LEFT_LOW_IS_SIGNED = false, RIGHT_HIGH_IS_SIGNED = false;
+    const PageTask& task;
+    const i32* weights;
+    u32 is_fine, first_channel, first_column;
+
+    __device__ __forceinline__ u32 page(u32 round, u32 d) const { return smaller(round * DEPTH + d, task.page_count - 1); }
+    __device__ __forceinline__ bool exists(u32 round, u32 d) const { return round * DEPTH + d < task.page_count; }
+    __device__ __forceinline__ Digits right(u32 round, u32 d, const unsigned char* start) const { return load_digits(start + 4 * PAGE_POSITIONS * page(round, d), PAGE_POSITIONS); }
+
+    __device__ __forceinline__ const unsigned char* column(u32 c) const {
+        const i32* query = weights + task.first_logit + (u64)((first_column + c) >> is_fine) * task.logit_stride;
+        return (const unsigned char*)query + (c & is_fine) * 2 * PAGE_POSITIONS + threadIdx.x % 4 * 16;
     }
-    return largest + search.low;
-}
 
-// Replaces the logits of one row and query head in each block with their weights. `sinks` has one
-// more logit for each query head, or is null.
-extern "C" __global__ void attention_weights(const Row* rows, u32 query_heads, u32 window, const i32* sinks, const u32* exponentials, i32* scores) {
-    Row row = rows[blockIdx.x / query_heads];
-    i32* logits = scores + first_score(row, query_heads, blockIdx.x % query_heads);
-    u32 first = first_visible(row.position, window) + threadIdx.x, end = row.position + 1;
-    bool has_sink = sinks && threadIdx.x == 0;
-    i32 sink = has_sink ? sinks[blockIdx.x % query_heads] : 0;
-    Logits own{logits, first, end, has_sink, sink};
-    i64 lambda = softmax_normaliser(exponentials, own);
-    own.for_each([&](u32 j, i32 logit, u32) { logits[j] = (i32)attention_weight(exponentials, lambda, logit); });
-}
+    __device__ __forceinline__ Digits left(u32 round, u32 d, u32 line) const {
+        return task.heads.values(task.pages[page(round, d)], task.kv_head).load(smaller(first_channel + line, task.heads.padded_dim - 1), threadIdx.x % 4);
+    }
+};
 
-// Adds a page's weighted values to `mix`, for HEADS query heads at a time. A thread handles two
-// channels.
+// Adds the weighted values to `mix`, for TILE_LINES channels in each block.
 //
-// The sums of fine attention, which has a `low_mix`, exceed 32 bits. Its weights are therefore taken
-// in two rounds: without their FINE_BITS low bits, and then only those. The second round's sums are
-// split at the same bit, so that the whole sum is `2^FINE_BITS mix + low_mix`.
-template <u32 HEADS>
-__device__ __forceinline__ void page_mix(const PageTask& task, Heads heads, const u32* weights, u32* mix, u32* low_mix) {
-    Factors<HEADS>* factors = shared_array<Factors<HEADS>>();
-    const u32* values = (const u32*)heads.values(task.page, task.kv_head);
-    bool is_visible = threadIdx.x >= task.first_slot && threadIdx.x < task.end_slot;
-    u32 pairs = heads.padded_dim / 2, is_fine = low_mix != 0, low_bits = (1u << FINE_BITS) - 1;
+// The sums of fine attention, which has a `low_mix`, exceed 32 bits. That of the weights' low bits fits
+// them for up to MAX_PAGE_SHARE pages. It is split at bit FINE_BITS, so that the whole sum is
+// `2^FINE_BITS mix + low_mix`.
+template <typename TILE>
+__device__ __forceinline__ void page_mix(const QueryTile* tiles, u32 tile_count, const u64* pages, Heads heads, u32 window, u32 share, const i32* weights, u32* mix, u32* low_mix) {
+    static_assert(MAX_PAGE_SHARE * PAGE_POSITIONS << FINE_BITS <= 1 << 16, "the sums of the low bits do not wrap");
+    u32 down = divide_up(heads.padded_dim, TILE_LINES), first_channel = blockIdx.x % down * TILE_LINES, is_fine = low_mix != 0;
+    PageTask task = page_task(blockIdx.x / down, tiles, tile_count, pages, heads, window, share);
+    if (task.page_count == 0) return;
+    u32 channels = heads.padded_dim - first_channel, columns = task.queries << is_fine;
 #pragma unroll 1
-    for (u32 round = 0; (round >> is_fine) * HEADS < task.heads; round++) {
-        u32 head = (round >> is_fine) * HEADS, is_low = round & is_fine;
-        u32 shift = is_fine && !is_low ? FINE_BITS : 0, mask = is_low ? low_bits : ~0u;
-        Factors<HEADS> own = {};
-        if (is_visible) {
+    for (u32 first = 0; first < columns; first += TILE::WIDTH) {
+        ValuesAndWeights<TILE::ROUND_STEPS> source{task, weights, is_fine, first_channel, first};
+        typename TILE::Sums sums = TILE::multiply(source, channels, columns - first, task.page_count);
+        if (is_fine) {
 #pragma unroll
-            for (u32 h = 0; h < HEADS; h++) own.of[h] = weights[task.scores + (u64)smaller(head + h, task.heads - 1) * task.score_stride + threadIdx.x] >> shift & mask;
-        }
-        __syncthreads();
-        factors[threadIdx.x] = own;
-        __syncthreads();
-#pragma unroll 1
-        for (u32 pair = threadIdx.x; pair < pairs; pair += PAGE_POSITIONS) {
-            u32 even[HEADS] = {}, odd[HEADS] = {};
-#pragma unroll (HEADS <= FEW_HEADS ? 16 : 8)
-            for (u32 slot = task.first_slot; slot < task.end_slot; slot++) add_pair<HEADS>(values[slot * pairs + pair], factors[slot], factors[slot], even, odd);
-#pragma unroll
-            for (u32 h = 0; h < HEADS; h++) {
-                if (head + h >= task.heads) continue;
-                u64 at = task.channels + (u64)(head + h) * heads.padded_dim + 2 * pair;
-                atomicAdd(mix + at, (u32)((i32)even[h] >> is_low * FINE_BITS));
-                atomicAdd(mix + at + 1, (u32)((i32)odd[h] >> is_low * FINE_BITS));
-                if (!is_low) continue;
-                atomicAdd(low_mix + at, even[h] & low_bits);
-                atomicAdd(low_mix + at + 1, odd[h] & low_bits);
+            for (u32 i = 0; i < TILE::WIDTH / 4; i++) {
+                i32* pair = sums.at[i / 2][0] + i % 2 * 2;
+                pair[0] += pair[1] >> FINE_BITS;
+                pair[1] &= (1 << FINE_BITS) - 1;
             }
         }
+        sums.for_each(channels, columns - first, [&](u32 line, u32 c, u32 sum) {
+            u32* to = (c & is_fine ? low_mix : mix) + (u64)(task.first_head + ((first + c) >> is_fine) * heads.kv_heads) * heads.padded_dim + first_channel + line;
+            if (task.has_all_pages) *to = sum;
+            else atomicAdd(to, sum);
+        });
     }
 }
 
-// Adds the weighted values to `mix`. A block of PAGE_POSITIONS threads handles one `PageTask`.
-extern "C" __global__ void attention_mix(const Row* rows, const u64* pages, u32 kv_heads, u32 group, u32 padded_dim, u32 layer, u32 window, u32 pages_per_row, u32 block_heads, const u32* weights, u32* mix, u32* low_mix) {
-    Heads heads{kv_heads, group, padded_dim, layer};
-    PageTask task = page_task(rows, pages, heads, window, pages_per_row, block_heads);
-    if (task.end_slot == 0) return;
-    if (block_heads <= FEW_HEADS) page_mix<FEW_HEADS>(task, heads, weights, mix, low_mix);
-    else if (block_heads <= HEADS_AT_ONCE / 2) page_mix<HEADS_AT_ONCE / 2>(task, heads, weights, mix, low_mix);
-    else page_mix<HEADS_AT_ONCE>(task, heads, weights, mix, low_mix);
+extern "C" __global__ void decode_mix(const QueryTile* tiles, u32 tile_count, const u64* pages, u32 kv_heads, u32 padded_dim, u32 layer, u32 window, u32 share, const i32* weights, u32* mix, u32* low_mix) {
+    page_mix<DecodeTile>(tiles, tile_count, pages, Heads{kv_heads, padded_dim, layer}, window, share, weights, mix, low_mix);
 }
 
-// Copies the first `slots` positions of a page of `n` vectors.
-extern "C" __global__ void copy_page(const Bytes16* from, u32 padded_dim, u32 slots, u32 n, Bytes16* to) {
-    u32 i = thread_index(), runs = padded_dim / 8, inside = i % (runs * PAGE_POSITIONS);
-    bool is_value = i / (runs * PAGE_POSITIONS) % 2;
-    if (i < n && (is_value ? inside / runs : inside % PAGE_POSITIONS) < slots) to[i] = from[i];
+extern "C" __global__ void prefill_mix(const QueryTile* tiles, u32 tile_count, const u64* pages, u32 kv_heads, u32 padded_dim, u32 layer, u32 window, u32 share, const i32* weights, u32* mix, u32* low_mix) {
+    page_mix<PrefillTile>(tiles, tile_count, pages, Heads{kv_heads, padded_dim, layer}, window, share, weights, mix, low_mix);
+}
+
+// Copies a page of `n` vectors.
+extern "C" __global__ void copy_page(const Bytes16* from, u32 n, Bytes16* to) {
+    if (thread_index() < n) to[thread_index()] = from[thread_index()];
 }

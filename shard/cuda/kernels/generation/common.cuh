@@ -10,14 +10,27 @@ struct __align__(16) Bytes16 { u32 x, y, z, w; };
 
 // One row (token) of a pass.
 struct Row {
-    // Number of positions that the earlier rows of the pass attend to, not counting windows.
-    u64 earlier_positions;
     // Index in the page table of the first page of the row's KV cache.
     u32 first_page;
     u32 position, rotary_position, is_padding;
+    // The length of the KV cache after the pass.
+    u32 end;
 };
 
+// Four consecutive values.
+struct __align__(16) Quad { u32 of[4]; };
+
+// The low and the high bytes of a quad of 16-bit values.
+struct QuadDigits { u32 low, high; };
+
+__device__ __forceinline__ QuadDigits split_quad(const Quad& quad) {
+    const BytePlanes bytes = byte_planes(quad.of[0], quad.of[1], quad.of[2], quad.of[3]);
+    return QuadDigits{bytes.planes[0], bytes.planes[1]};
+}
+
 __device__ __forceinline__ u32 smaller(u32 a, u32 b) { return a < b ? a : b; }
+
+__device__ __forceinline__ u32 divide_up(u32 a, u32 b) { return (a + b - 1) / b; }
 
 __device__ __forceinline__ u32 thread_index() { return blockIdx.x * blockDim.x + threadIdx.x; }
 

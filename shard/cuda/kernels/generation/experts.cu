@@ -1,5 +1,5 @@
 // Mixtures of experts. Route `row * active + slot` is a row's use of an expert. Each expert has a
-// queue of its routes, which is cut into batches of EXPERT_BATCH. Products run over the batches, so
+// queue of its routes, which is cut into batches of `batch_size`. Products run over the batches, so
 // they never read an unused expert, and the host need not know the routes.
 //
 // `counts` has the number of batches, followed by the length of each queue. It is zero between
@@ -22,9 +22,9 @@ __device__ __forceinline__ i32 group_key(const i32* affinities, u32 experts, u32
 }
 
 // Chooses and weighs the experts of one row in each block, which has a thread for each expert. A
-// queue has room for all rows. `acc` is overwritten. With sigmoid routing, `sigmoids` has the
+// queue has room for all rows. `acc` may be overwritten. With sigmoid routing, `sigmoids` has the
 // table's sigmoids, its scores and the experts' biases; otherwise it is null.
-extern "C" __global__ void route_rows(u32* acc, const u32* bias, const i32* sigmoids, u32 groups, u32 active_groups, u32 experts, u32 active, u32 renormalise, u32 has_sink, u32 shift, const u32* exponentials, Route* routes, u32* counts, u32* queues, Batch* batches) {
+extern "C" __global__ void route_rows(u32* acc, const u32* bias, const i32* sigmoids, u32 groups, u32 active_groups, u32 experts, u32 active, u32 renormalise, u32 has_sink, u32 shift, const u32* exponentials, u32 batch_size, Route* routes, u32* counts, u32* queues, Batch* batches) {
     u64* shared = shared_array<u64>();
     acc += (u64)blockIdx.x * experts;
     u32 expert = threadIdx.x, slot = active;
@@ -52,50 +52,69 @@ extern "C" __global__ void route_rows(u32* acc, const u32* bias, const i32* sigm
     for (u32 i = 0; i < active; i++)
         if (block_reduce(slot < active ? ~0ull : key, Least(), shared) == key) slot = i;
     bool is_counted = renormalise ? slot < active : exists;
-    if (exists) acc[expert] = (u32)score;
+    const i32 counted[1] = {is_counted ? score : NO_LOGIT};
     // A sigmoid is the softmax of its argument against a sink at zero.
-    i64 lambda = softmax_normaliser(exponentials, Logits{(const i32*)acc, expert, is_counted ? experts : 0, has_sink && expert == 0, 0});
+    u32 lambda = softmax_normaliser(exponentials, WHOLE_MASS, has_sink && expert == 0 ? 0 : NO_LOGIT, counted, 1, [](u32) {});
     if (slot == active) return;
     u32 route = blockIdx.x * active + slot, place = atomicAdd(counts + 1 + expert, 1u);
-    routes[route] = Route{expert, (i32)attention_weight(exponentials, lambda, score)};
+    routes[route] = Route{expert, (i32)softmax_weight(exponentials, lambda, score)};
     queues[(u64)expert * gridDim.x + place] = route;
-    if (place % EXPERT_BATCH == 0) batches[atomicAdd(counts, 1u)] = Batch{expert, place};
+    if (place % batch_size == 0) batches[atomicAdd(counts, 1u)] = Batch{expert, place};
 }
 
-// The columns of a batch. A route has LIMBS of them, and `sharing` routes have the same input.
-template <u32 LIMBS>
+// The columns of a batch. A route has 2^limb_log of them, and `sharing` routes have the same input.
 struct RoutedColumns {
-    u32 count, sharing;
+    u32 count, limb_log, sharing;
     const u32* queue;
 
     __device__ __forceinline__ u32 input(u32 column) const { return column < count ? output(column) / sharing : 0; }
-    __device__ __forceinline__ u32 output(u32 column) const { return queue[column / LIMBS] * LIMBS + column % LIMBS; }
+    __device__ __forceinline__ u32 output(u32 column) const { return queue[column >> limb_log] << limb_log | (column & limb_log); }
 };
 
-template <u32 LIMBS>
-__device__ __forceinline__ void multiply_batch(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, RoutedColumns<LIMBS> columns, u32 first_output, u32* out) {
+// The work of a block of a product with the experts. If it has no columns, the other fields are unset.
+struct BatchTask {
+    RoutedColumns columns;
+    // Offset of the expert's matrix. Matrices are stored one after the other.
+    u64 weights;
+};
+
+// The input of a route is its row if `limbs` is 1, and otherwise two columns of its own.
+__device__ __forceinline__ BatchTask batch_task(u32 outputs, u32 stride, u32 limbs, u32 rows, u32 active, const u32* counts, const u32* queues, const Batch* batches, u32 max_batches, u32 batch_size) {
+    if (blockIdx.x % max_batches >= counts[0]) return BatchTask{};
+    Batch batch = batches[blockIdx.x % max_batches];
+    u32 routes = smaller(batch_size, counts[1 + batch.expert] - batch.first);
+    RoutedColumns columns{limbs * routes, limbs - 1, limbs == 1 ? active : 1, queues + (u64)batch.expert * rows + batch.first};
+    return BatchTask{columns, 2ull * batch.expert * outputs * stride};
+}
+
+// Multiplies every route's input by its expert's matrix. A block computes WARP_OUTPUTS outputs of a
+// batch of NARROW_BATCH routes.
+extern "C" __global__ void multiply_experts(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, u32 limbs, u32 rows, u32 active, const u32* counts, const u32* queues, const Batch* batches, u32 max_batches, u32* out) {
+    BatchTask task = batch_task(outputs, stride, limbs, rows, active, counts, queues, batches, max_batches, NARROW_BATCH);
+    if (task.columns.count == 0) return;
+    u32 first_output = blockIdx.x / max_batches * WARP_OUTPUTS;
+    weights += task.weights;
 #if TENSOR_CORES
-    multiply_block<LIMBS * EXPERT_BATCH / 8>(weights, outputs, stride, digits, columns, first_output, 0, out);
+    if (task.columns.count <= NARROW_BATCH) multiply_block<NARROW_BATCH / 8>(weights, outputs, stride, digits, task.columns, first_output, 0, out);
+    else multiply_block<2 * NARROW_BATCH / 8>(weights, outputs, stride, digits, task.columns, first_output, 0, out);
 #else
     u32 end = smaller(first_output + WARP_OUTPUTS, outputs);
 #pragma unroll 1
     for (u32 n = first_output + threadIdx.x / WARP * PLAIN_SIDE; n < end; n += blockDim.x / WARP * PLAIN_SIDE)
 #pragma unroll 1
-        for (u32 column = 0; column < columns.count; column += PLAIN_SIDE) multiply_square(weights, outputs, stride, digits, columns, n, column, out);
+        for (u32 column = 0; column < task.columns.count; column += PLAIN_SIDE) multiply_square(weights, outputs, stride, digits, task.columns, n, column, out);
 #endif
 }
 
-// Multiplies every route's input by its expert's matrix. `weights` has one matrix after the other.
-// The input is the route's row if `limbs` is 1, and otherwise two columns of its own. A block
-// computes WARP_OUTPUTS outputs of one batch.
-extern "C" __global__ void multiply_experts(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, u32 limbs, u32 rows, u32 active, const u32* counts, const u32* queues, const Batch* batches, u32 max_batches, u32* out) {
-    if (blockIdx.x % max_batches >= counts[0]) return;
-    Batch batch = batches[blockIdx.x % max_batches];
-    const u32* queue = queues + (u64)batch.expert * rows + batch.first;
-    u32 count = smaller(EXPERT_BATCH, counts[1 + batch.expert] - batch.first), first_output = blockIdx.x / max_batches * WARP_OUTPUTS;
-    weights += 2ull * batch.expert * outputs * stride;
-    if (limbs == 1) multiply_batch(weights, outputs, stride, digits, RoutedColumns<1>{count, active, queue}, first_output, out);
-    else multiply_batch(weights, outputs, stride, digits, RoutedColumns<2>{2 * count, 1, queue}, first_output, out);
+// The same for prefill and large batches. A block computes TILE_LINES outputs of WIDE_COLUMNS routes.
+extern "C" __global__ void multiply_expert_tiles(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, u32 limbs, u32 rows, u32 active, const u32* counts, const u32* queues, const Batch* batches, u32 max_batches, u32* out) {
+#if TENSOR_CORES
+    BatchTask task = batch_task(outputs, stride, limbs, rows, active, counts, queues, batches, max_batches, WIDE_COLUMNS);
+    if (task.columns.count == 0) return;
+    TileProduct<RoutedColumns> product{weights + task.weights, digits, outputs, stride, task.columns, blockIdx.x / max_batches * TILE_LINES, 0, 0, stride / STEP_INPUTS};
+    if (task.columns.count <= WIDE_COLUMNS) product.store(product.multiply<WIDE_COLUMNS>(), out);
+    else product.store(product.multiply<TILE_COLUMNS>(), out);
+#endif
 }
 
 // Like `activate`, for routes, whose up projection is clamped and weighted. `bias` has a row like

@@ -5,13 +5,6 @@
 // row of x0 followed by a row of x1. All rows have `stride` bytes, a multiple of STEP_INPUTS, and
 // are padded with zeros.
 
-// Both bytes of 16 consecutive values.
-struct Digits { Bytes16 low, high; };
-
-__device__ __forceinline__ Digits load_digits(const unsigned char* low, u64 distance_to_high) {
-    return Digits{*(const Bytes16*)low, *(const Bytes16*)(low + distance_to_high)};
-}
-
 // Rows past the last are read as the last, and their products are discarded.
 __device__ __forceinline__ Digits load_weights(const unsigned char* weights, u32 outputs, u32 stride, u32 n, u32 k) {
     return load_digits(weights + (u64)smaller(n, outputs - 1) * stride + k, (u64)outputs * stride);
@@ -30,37 +23,6 @@ struct DenseColumns {
 };
 
 #if TENSOR_CORES
-// A warp's products of 32 outputs and 8 columns, as two fragments of 16 outputs (see `tensor.cuh`).
-// The three sums of a fragment weigh 1, 2^8 and 2^16.
-struct Products {
-    i32 sums[2][3][4];
-
-    // Adds the products of STEP_INPUTS inputs. Lane 4 g + t holds inputs 16 t to 16 t + 15 of
-    // column g and of outputs g + 8 i. That is not the instruction's order of inputs, but it is the
-    // same for both factors, and it lets every load be 16 bytes wide.
-    __device__ __forceinline__ void add(const Digits (&w)[4], const Digits& x) {
-#pragma unroll
-        for (u32 m = 0; m < 2; m++) {
-            add_plane(sums[m][0], sums[m][1], w[2 * m].low, w[2 * m + 1].low, x);
-            add_plane(sums[m][1], sums[m][2], w[2 * m].high, w[2 * m + 1].high, x);
-        }
-    }
-
-    static __device__ __forceinline__ void add_plane(i32 (&low)[4], i32 (&high)[4], const Bytes16& top, const Bytes16& bottom, const Digits& x) {
-        const u32 first[4] = {top.x, bottom.x, top.y, bottom.y}, second[4] = {top.z, bottom.z, top.w, bottom.w};
-        tensor_add<true, false>(low, first, x.low.x, x.low.y);
-        tensor_add(high, first, x.high.x, x.high.y);
-        tensor_add<true, false>(low, second, x.low.z, x.low.w);
-        tensor_add(high, second, x.high.z, x.high.w);
-    }
-
-    // Returns the product of output g + 8 i and column 2 t + j.
-    __device__ __forceinline__ u32 get(u32 i, u32 j) const {
-        u32 at = 2 * (i % 2) + j;
-        return (u32)sums[i / 2][0][at] + ((u32)sums[i / 2][1][at] << 8) + ((u32)sums[i / 2][2][at] << 16);
-    }
-};
-
 // A block computes WARP_OUTPUTS outputs of 8 GROUPS columns, and its warps divide the inputs, so
 // that even the narrowest matrix of a large model has a block for each multiprocessor.
 template <u32 GROUPS, typename COLUMNS>
@@ -70,7 +32,7 @@ __device__ __forceinline__ void multiply_block(const unsigned char* weights, u32
     u32 inputs[GROUPS];
 #pragma unroll
     for (u32 p = 0; p < GROUPS; p++) inputs[p] = columns.input(first_column + 8 * p + g);
-    Products products[GROUPS] = {};
+    WarpSums<2, GROUPS> sums = {};
 #pragma unroll 1
     for (u32 k = STEP_INPUTS * warp; k < stride; k += STEP_INPUTS * warps) {
         Digits w[4], x[GROUPS];
@@ -79,13 +41,9 @@ __device__ __forceinline__ void multiply_block(const unsigned char* weights, u32
 #pragma unroll
         for (u32 p = 0; p < GROUPS; p++) x[p] = load_column(digits, first_column + 8 * p + g < columns.count, stride, inputs[p], k + 16 * t);
 #pragma unroll
-        for (u32 p = 0; p < GROUPS; p++) products[p].add(w, x[p]);
+        for (u32 i = 0; i < 2 * GROUPS; i++) add_step<true, true>(sums.at[i / 2][i % 2], w[i % 2 * 2], w[i % 2 * 2 + 1], x[i / 2]);
     }
-#pragma unroll
-    for (u32 p = 0; p < GROUPS; p++)
-#pragma unroll
-        for (u32 e = 0; e < 8; e++)
-            partial_sums[((warp * GROUPS + p) * 8 + 2 * t + e % 2) * PARTIAL_SUM_STRIDE + g + 8 * (e / 2)] = products[p].get(e / 2, e % 2);
+    sums.for_each(WARP_OUTPUTS, 8 * GROUPS, [&](u32 n, u32 column, u32 sum) { partial_sums[(warp * GROUPS * 8 + column) * PARTIAL_SUM_STRIDE + n] = sum; });
     __syncthreads();
     u32 n = threadIdx.x % WARP;
     if (first_output + n >= outputs) return;
@@ -98,77 +56,122 @@ __device__ __forceinline__ void multiply_block(const unsigned char* weights, u32
     }
 }
 
-// Blocks with the same outputs are neighbours, so only the first reads the weights from DRAM.
-template <u32 GROUPS>
-__device__ __forceinline__ void multiply_by_inputs(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, u32 columns, u32* out) {
-    u32 across = (columns + 8 * GROUPS - 1) / (8 * GROUPS);
-    multiply_block<GROUPS>(weights, outputs, stride, digits, DenseColumns{columns}, blockIdx.x / across * WARP_OUTPUTS, blockIdx.x % across * 8 * GROUPS, out);
+typedef Tile<WIDE_COLUMNS, 2, 32, true> WideTile;
+static_assert(TILE_LINES == MATMUL_SIDE && TILE_COLUMNS == MATMUL_SIDE && MATMUL_SHARED_BYTES == MATMUL_STAGES * MATMUL_STAGE_BYTES, "the host has the sizes of `matmul.cuh`");
+
+// Some steps of the product of TILE_LINES outputs with up to TILE_COLUMNS columns.
+template <typename COLUMNS>
+struct TileProduct {
+    static constexpr bool LEFT_LOW_IS_SIGNED = true, RIGHT_HIGH_IS_SIGNED = true;
+    const unsigned char *weights, *digits;
+    u32 outputs, stride;
+    COLUMNS columns;
+    u32 first_output, first_column, first_step, end_step;
+
+    __device__ __forceinline__ u32 line_count() const { return outputs - first_output; }
+    __device__ __forceinline__ u32 column_count() const { return columns.count - first_column; }
+
+    __device__ __forceinline__ u32 step(u32 round, u32 d) const { return first_step + round * WideTile::ROUND_STEPS + d; }
+    __device__ __forceinline__ u32 first_input(u32 round, u32 d) const { return smaller(step(round, d), end_step - 1) * STEP_INPUTS + threadIdx.x % 4 * 16; }
+    __device__ __forceinline__ bool exists(u32 round, u32 d) const { return step(round, d) < end_step; }
+    __device__ __forceinline__ const unsigned char* column(u32 c) const { return digits + 2ull * columns.input(first_column + c) * stride; }
+    __device__ __forceinline__ Digits left(u32 round, u32 d, u32 line) const { return load_weights(weights, outputs, stride, first_output + line, first_input(round, d)); }
+    __device__ __forceinline__ Digits right(u32 round, u32 d, const unsigned char* start) const { return load_digits(start + first_input(round, d), stride); }
+
+    // Returns the sums of the first WIDTH columns.
+    template <u32 WIDTH>
+    __device__ __forceinline__ auto multiply() const {
+        if constexpr (WIDTH == WIDE_COLUMNS) {
+            return WideTile::multiply(*this, line_count(), column_count(), end_step - first_step);
+        } else {
+            u32 row = threadIdx.x / 2, end = end_step * STEP_INPUTS;
+            MatmulRow own_weights{weights + (u64)smaller(first_output + row, outputs - 1) * stride, (u64)outputs * stride, end, 31, 0};
+            MatmulRow own_column{column(smaller(row, column_count() - 1)), stride, end, 31, 0};
+            WarpSums<4, 4> sums = {matmul_left_corner(), matmul_right_corner()};
+            MatmulSums<2, 2> planes = {};
+            planes.add_product(own_weights, own_column, first_step * STEP_INPUTS, end, sums.first_line < line_count() && sums.first_column < column_count(), shared_array<unsigned char>());
+#pragma unroll
+            for (u32 i = 0; i < 64; i++) sums.at[i / 16][i / 4 % 4][i % 4] = (i32)planes.get(i / 2 % 8, i / 16, i % 2);
+            return sums;
+        }
+    }
+
+    template <typename SUMS>
+    __device__ __forceinline__ void store(const SUMS& sums, u32* out) const {
+        sums.for_each(line_count(), column_count(), [&](u32 line, u32 c, u32 sum) { (out + (u64)columns.output(first_column + c) * outputs + first_output)[line] = sum; });
+    }
+};
+
+// Calls visit(sums, quad) for each of the lane's fragments among `columns` columns, with its place in
+// a slot for a tile.
+template <u32 FRAGMENTS, u32 GROUPS, typename VISIT>
+__device__ __forceinline__ void for_each_in_slot(WarpSums<FRAGMENTS, GROUPS>& sums, u32 columns, Quad* slot, VISIT visit) {
+    slot += sums.first_column * (TILE_LINES / 4) + sums.first_line * 2 + threadIdx.x % WARP;
+#pragma unroll
+    for (u32 first = 0; first < GROUPS; first += 4) {
+        if (sums.first_column + 8 * first >= columns) return;
+#pragma unroll
+        for (u32 i = first * FRAGMENTS; i < (first + 4) * FRAGMENTS; i++) visit(sums.at[i / FRAGMENTS][i % FRAGMENTS], slot[i / FRAGMENTS * 2 * TILE_LINES + i % FRAGMENTS * WARP]);
+    }
+}
+
+// Joins the sums of blocks `first` to `last`, which share a tile of `columns` columns. Each stores its
+// own in a slot of `parts`, and the one that arrives last adds the others and returns true. A block
+// has one slot for a tile that it continues, and one for a tile that it begins. `arrivals` is zero
+// between launches.
+template <u32 FRAGMENTS, u32 GROUPS>
+__device__ __forceinline__ bool join_parts(WarpSums<FRAGMENTS, GROUPS>& sums, u32 columns, u32 first, u32 last, u32 slot_quads, Quad* parts, u32* arrivals) {
+    auto slot = [&](u32 block) { return parts + (2 * block + (block == first)) * slot_quads; };
+    for_each_in_slot(sums, columns, slot(blockIdx.x), [](i32 (&own)[4], Quad& part) { part = Quad{{(u32)own[0], (u32)own[1], (u32)own[2], (u32)own[3]}}; });
+    __threadfence();
+    __syncthreads();
+    if (!__syncthreads_or(threadIdx.x == 0 && atomicInc(arrivals + first, last - first) == last - first)) return false;
+    __threadfence();
+#pragma unroll 1
+    for (u32 other = first; other < last; other++)
+        for_each_in_slot(sums, columns, slot(other + (other >= blockIdx.x)), [](i32 (&own)[4], Quad part) {
+#pragma unroll
+            for (u32 e = 0; e < 4; e++) own[e] = (i32)((u32)own[e] + part.of[e]);
+        });
+    return true;
+}
+
+// Each block takes `share` consecutive steps from the sequence of all tiles' steps, so that the
+// multiprocessors have equal work for any number of tiles.
+template <u32 WIDTH>
+__device__ __forceinline__ void multiply_share(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, u32 columns, u32 share, Quad* parts, u32* arrivals, u32* out) {
+    u32 steps = stride / STEP_INPUTS, down = divide_up(outputs, TILE_LINES);
+    u32 begin = blockIdx.x * share, end = smaller(begin + share, down * divide_up(columns, WIDTH) * steps);
+#pragma unroll 1
+    for (u32 tile = begin / steps; tile * steps < end; tile++) {
+        u32 start = tile * steps;
+        TileProduct<DenseColumns> product{weights, digits, outputs, stride, {columns}, tile % down * TILE_LINES, tile / down * WIDTH, begin > start ? begin - start : 0, smaller(end - start, steps)};
+        auto sums = product.template multiply<WIDTH>();
+        u32 first = start / share, last = (start + steps - 1) / share, slot_quads = smaller(WIDTH, divide_up(columns, 32) * 32) * (TILE_LINES / 4);
+        if (first == last || join_parts(sums, product.column_count(), first, last, slot_quads, parts, arrivals)) product.store(sums, out);
+    }
 }
 #endif
 
 // The product for decoding a few sequences, which is bound by reading the weights.
 extern "C" __global__ void multiply_narrow(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, u32 columns, u32* out) {
 #if TENSOR_CORES
-    multiply_by_inputs<NARROW_COLUMNS / 8>(weights, outputs, stride, digits, columns, out);
+    u32 across = divide_up(columns, NARROW_COLUMNS);
+    multiply_block<NARROW_COLUMNS / 8>(weights, outputs, stride, digits, DenseColumns{columns}, blockIdx.x / across * WARP_OUTPUTS, blockIdx.x % across * NARROW_COLUMNS, out);
 #endif
 }
 
-// The product for decoding a large batch.
-extern "C" __global__ void multiply_wide(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, u32 columns, u32* out) {
+// The product for batches at which reading the weights takes about as long as multiplying them.
+extern "C" __global__ void multiply_wide(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, u32 columns, u32* out, u32 share, Quad* parts, u32* arrivals) {
 #if TENSOR_CORES
-    multiply_by_inputs<WIDE_COLUMNS / 8>(weights, outputs, stride, digits, columns, out);
+    multiply_share<WIDE_COLUMNS>(weights, outputs, stride, digits, columns, share, parts, arrivals, out);
 #endif
 }
 
-// The product for prefill, which is bound by the tensor cores. A block of 8 warps computes
-// TILE_OUTPUTS outputs of TILE_COLUMNS columns, and each warp 32 by 32 of them. One step's factors
-// are multiplied from shared memory while the next step's are loaded.
-extern "C" __global__ void multiply_tiled(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, u32 columns, u32* out) {
+// The product for prefill and large batches, which is bound by the tensor cores.
+extern "C" __global__ void multiply_tiled(const unsigned char* weights, u32 outputs, u32 stride, const unsigned char* digits, u32 columns, u32* out, u32 share, Quad* parts, u32* arrivals) {
 #if TENSOR_CORES
-    Bytes16* tiles = shared_array<Bytes16>();
-    // A step's tile has a plane of low and a plane of high bytes. Each has a line of four vectors
-    // for every output, followed by one for every column.
-    const u32 PLANE = 4 * (TILE_OUTPUTS + TILE_COLUMNS), THREADS = 4 * TILE_COLUMNS;
-    u32 warp = threadIdx.x / WARP, lane = threadIdx.x % WARP, line = threadIdx.x / 4, t = threadIdx.x % 4;
-    u32 across = (columns + TILE_COLUMNS - 1) / TILE_COLUMNS;
-    u32 first_output = blockIdx.x / across * TILE_OUTPUTS, first_column = blockIdx.x % across * TILE_COLUMNS;
-    u32 warp_output = warp / 2 * 32, warp_column = warp % 2 * 32, steps = stride / STEP_INPUTS;
-    Products products[4] = {};
-#pragma unroll 1
-    for (u32 step = 0; step <= steps; step++) {
-        Digits next[3] = {};
-        if (step < steps) {
-            u32 k = step * STEP_INPUTS + 16 * t;
-            next[0] = load_weights(weights, outputs, stride, first_output + line, k);
-            next[1] = load_weights(weights, outputs, stride, first_output + TILE_COLUMNS + line, k);
-            next[2] = load_column(digits, first_column + line < columns, stride, first_column + line, k);
-        }
-        if (step > 0) {
-            const Bytes16* tile = tiles + (step - 1) % 2 * 2 * PLANE + lane;
-            Digits w[4];
-#pragma unroll
-            for (u32 i = 0; i < 4; i++) w[i] = Digits{tile[4 * (warp_output + 8 * i)], tile[PLANE + 4 * (warp_output + 8 * i)]};
-#pragma unroll
-            for (u32 p = 0; p < 4; p++) {
-                u32 at = 4 * (TILE_OUTPUTS + warp_column + 8 * p);
-                products[p].add(w, Digits{tile[at], tile[PLANE + at]});
-            }
-        }
-        Bytes16* tile = tiles + step % 2 * 2 * PLANE + threadIdx.x;
-#pragma unroll
-        for (u32 i = 0; i < 3; i++) {
-            tile[i * THREADS] = next[i].low;
-            tile[PLANE + i * THREADS] = next[i].high;
-        }
-        __syncthreads();
-    }
-#pragma unroll
-    for (u32 p = 0; p < 4; p++)
-#pragma unroll
-        for (u32 e = 0; e < 8; e++) {
-            u32 n = first_output + warp_output + lane / 4 + 8 * (e / 2), column = first_column + warp_column + 8 * p + 2 * t + e % 2;
-            if (n < outputs && column < columns) out[(u64)column * outputs + n] = products[p].get(e / 2, e % 2);
-        }
+    multiply_share<TILE_COLUMNS>(weights, outputs, stride, digits, columns, share, parts, arrivals, out);
 #endif
 }
 

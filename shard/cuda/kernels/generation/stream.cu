@@ -57,12 +57,9 @@ __device__ __forceinline__ i64 norm_mantissa(u64 squares, u64 eps, const u32* re
 // output.
 __device__ __forceinline__ i64 scale_element(i64 v, i64 mantissa) { return v * (mantissa >> 8) + (v >> 8) * (mantissa & 255) + 8192; }
 
-// Four consecutive channels. One block walks through a whole row while the rest of the GPU waits
-// for it, so a thread handles a quad at a time, with as few loads as possible.
-struct __align__(16) Quad { u32 of[4]; };
-
 // Returns the quad at channel c of a row, with zeros past its end. ALIGNED says that `width` is a
-// multiple of 4.
+// multiple of 4. One block walks through a whole row while the rest of the GPU waits for it, so a
+// thread handles a quad at a time, with as few loads as possible.
 template <bool ALIGNED>
 __device__ __forceinline__ Quad load_quad(const void* row, u32 c, u32 width) {
     const u32* first = (const u32*)row + c;
@@ -92,10 +89,9 @@ __device__ __forceinline__ void write_normalised(const i32* x, u64 squares, u64 
         if (c < width) quad = load_quad<ALIGNED>(x, c, width);
 #pragma unroll
         for (u32 i = 0; i < 4; i++) quad.of[i] = (u32)scale_element((i32)quad.of[i], mantissa) >> 14;
-        // Each pair has the low bytes of two channels, followed by their high bytes.
-        u32 first = __byte_perm(quad.of[0], quad.of[1], 0x5140), second = __byte_perm(quad.of[2], quad.of[3], 0x5140);
-        low[c / 4] = __byte_perm(first, second, 0x5410);
-        high[c / 4] = __byte_perm(first, second, 0x7632);
+        QuadDigits split = split_quad(quad);
+        low[c / 4] = split.low;
+        high[c / 4] = split.high;
     }
 }
 

@@ -1,4 +1,4 @@
-//! Computes the claims' vectors for the product sumcheck, all in one launch. A claim evaluates
+//! Computes the claims' vectors for the product sumcheck, all at once. A claim evaluates
 //! columns at a point, some of whose coordinates (`Coord::Kappa`) are the sumcheck's free
 //! variables. The other coordinates are fixed, and are contracted: summed out with their eq
 //! weights.
@@ -7,7 +7,7 @@ use super::CudaBackend;
 use super::jobs::Jobs;
 use super::launch::{Buffer, Column, EXT_BYTES, Ext, WARP_SIZE};
 use super::vectors::{
-    BASE_PRODUCT_COST, EXT_PRODUCT_COST, LinearCombination, TensorProduct, TermField, WeightedTerm,
+    BASE_PRODUCT_COST, EXT_PRODUCT_COST, LinearCombination, TensorProduct, WeightedTerm,
 };
 use crate::device::Device;
 use bytemuck::{Pod, Zeroable, cast_slice};
@@ -191,6 +191,7 @@ impl<D: Device> CudaBackend<D> {
         let weights = self.local_tensor_products(&products);
         let vectors = self.empty_vectors(contractions.iter().map(|c| c.len));
         let mut jobs = Jobs::default();
+        let mut bindings = Jobs::default();
         let mut terms = Vec::new();
         let mut zeroed = Vec::new();
         for (contraction, out) in contractions.iter().zip(&vectors) {
@@ -203,6 +204,9 @@ impl<D: Device> CudaBackend<D> {
                     out,
                 });
             }
+            // Most claims only fix the token, whose variables are the lowest.
+            let unfixed = &contraction.coords[template.fixed_mask.trailing_ones() as usize..];
+            let is_binding = (0..).zip(unfixed).all(|(k, &it)| it == Coord::Kappa(k));
             for (offset, columns) in &contraction.columns {
                 let job = ClaimJob {
                     weights: weights[weights_index].data.address(),
@@ -211,6 +215,14 @@ impl<D: Device> CudaBackend<D> {
                     term_count: columns.len() as u32,
                     ..template
                 };
+                if is_binding
+                    && let [(column, weight)] = &columns[..]
+                    && *weight == ONE
+                {
+                    let (from, count) = (column.address(), 1 << job.free_bits);
+                    bindings.push_runs(from, job.out, job.weights, count, job.fixed_bits);
+                    continue;
+                }
                 let term =
                     |(data, weight): &(Buffer<D>, QM31)| WeightedTerm::new(data.address(), *weight);
                 terms.extend(columns.iter().map(term));
@@ -220,7 +232,8 @@ impl<D: Device> CudaBackend<D> {
                 jobs.push(job, items, EXT_PRODUCT_COST + columns.len() * term_cost);
             }
         }
-        self.combine_local(TermField::Ext, &zeroed);
+        self.combine_local(&zeroed);
+        self.launch_jobs("bind_runs", &bindings, &[]);
         let terms = self.upload(cast_slice(&terms));
         let runs = self.upload(cast_slice(&runs));
         self.launch_jobs("claim_vectors", &jobs, &[terms.arg(), runs.arg()]);

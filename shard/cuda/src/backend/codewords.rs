@@ -104,27 +104,36 @@ impl<D: Device> CudaBackend<D> {
         if let Some(gpus) = self.group_if_sharded(words.data()) {
             return gpus.words_at(&words.parts, code, positions);
         }
-        let n = 1usize << code.log_n();
-        let count = words.rows().codeword_count(code);
-        let position_buffer = self.upload_positions(positions.iter().copied());
-
-        let query_count = positions.len().max(1);
-        let allocate = |rows: usize| Column {
-            data: self.buffer(4 * rows * positions.len()),
-            len: rows * positions.len(),
+        let Some(resident) = &words.resident_codewords else {
+            return self.encode_at(&words.rows(), code, positions);
         };
-        if let Some(resident) = &words.resident_codewords {
-            let out = allocate(count);
-            self.gather_symbols(
-                resident,
-                n,
-                count,
-                &position_buffer,
-                positions.len(),
-                out.data.arg(),
-            );
-            return out.to_host();
-        }
+        let count = words.codeword_count(code);
+        let position_buffer = self.upload_positions(positions.iter().copied());
+        let len = count * positions.len();
+        let data = self.buffer(4 * len);
+        let n = 1 << code.log_n();
+        self.gather_symbols(
+            resident,
+            n,
+            count,
+            &position_buffer,
+            positions.len(),
+            data.arg(),
+        );
+        Column { data, len }.to_host()
+    }
+
+    /// Like [`Self::leaves_at`], for rows on this GPU, which it encodes a batch at a time.
+    pub(super) fn encode_at(
+        &self,
+        rows: &Rows<'_, D>,
+        code: CodeShape,
+        positions: &[usize],
+    ) -> Vec<M31> {
+        let n = 1usize << code.log_n();
+        let count = rows.codeword_count(code);
+        let position_buffer = self.upload_positions(positions.iter().copied());
+        let query_count = positions.len().max(1);
         // Query results are downloaded all at once. When a host-side tree needs every position,
         // they are downloaded batch by batch, because the codewords do not fit in device memory.
         let batch_rows = self.batch_rows(code);
@@ -133,24 +142,23 @@ impl<D: Device> CudaBackend<D> {
         } else {
             batch_rows
         };
-        let out = allocate(rows_per_download.min(count));
+        let out = self.buffer(4 * rows_per_download.min(count) * positions.len());
         let mut leaves = vec![M31::from_u32_unchecked(0); count * positions.len()];
-        self.for_each_batch_of(batch_rows, &words.rows(), code, |first, words, batch| {
+        self.for_each_batch_of(batch_rows, rows, code, |first, words, batch| {
             self.gather_symbols(
                 words,
                 n,
                 batch,
                 &position_buffer,
                 positions.len(),
-                out.data
-                    .arg_at(4 * (first % rows_per_download) * positions.len()),
+                out.arg_at(4 * (first % rows_per_download) * positions.len()),
             );
             let rows = first % rows_per_download + batch;
             if rows < rows_per_download && first + batch < count {
                 return;
             }
             let symbols = Column {
-                data: out.data.clone(),
+                data: out.clone(),
                 len: rows * positions.len(),
             }
             .to_host();
@@ -410,7 +418,7 @@ impl<D: Device> Rows<'_, D> {
 
     /// Returns the encoding kernels for these rows, and their input arguments starting at entry
     /// `offset`.
-    fn encoder_input(&self, offset: usize) -> (EncodeKernels, Vec<Arg>) {
+    pub(super) fn encoder_input(&self, offset: usize) -> (EncodeKernels, Vec<Arg>) {
         match self {
             Self::Base(data) | Self::Masked(data, _) => (BASE, vec![data.data.arg_at(4 * offset)]),
             Self::Int8(data, digits) => (

@@ -2,48 +2,74 @@
 //! queries and grinding (the proof of work before a challenge).
 
 use super::CudaBackend;
-use super::codewords::Words;
+use super::codewords::{Rows, Words};
 use super::encode::EXTENSION;
 use super::fold::{EntryType, Matrix};
 use super::joint_tree::JointHasher;
-use super::launch::{Column, Ext};
+use super::launch::{Buffer, Column, EXT_BYTES, Ext, ext_from_words};
 use super::multi_gpu::GpuGroup;
 use super::tree::{DeviceSuite, LeafHasher, Tree};
-use super::vectors::Halving;
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_model::WeightSource;
-use obelysk_protocol::field::{M31, QM31};
+use obelysk_protocol::field::{M31, QM31, eq_vector, inner};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::{Digest, HashSuite};
+use obelysk_protocol::verifier::opening::TreeOpening;
 use obelysk_shard::kernels::groups::JointTreeKernels;
 use obelysk_shard::kernels::simd::Simd;
-use obelysk_shard::kernels::{CodeShape, CommitKernels, Masks, join_digit_symbols};
+use obelysk_shard::kernels::{
+    BlockQueries, CodeShape, CommitKernels, InFlight, Masks, join_digit_symbols,
+};
 use std::ops::Range;
 
 /// Largest grinding difficulty, in bits, that is searched on the host. A few hundred CPU hashes
 /// save a round its second wait for the device.
 pub(super) const MAX_HOST_GRIND_BITS: u32 = 8;
+/// Number of thread blocks that evaluate slots, which fills any GPU.
+const SLOT_BLOCKS: usize = 2048;
+/// log2 of the shortest part of a slot that such a block takes.
+const MIN_PART_LOG: usize = 12;
 
 impl<D: Device> CudaBackend<D> {
     /// Splits the rows into slots of `2^point.len()` entries, and evaluates each slot's multilinear
     /// polynomial at `point`. `bytes` is the size of one entry.
-    fn evaluate_slots(
+    fn slot_values(
         &self,
         kernel: &'static str,
         rows: &Column<D>,
         bytes: usize,
         point: &[QM31],
     ) -> Vec<QM31> {
+        // A thread block evaluates one slot. If they are few, it takes a part, and the CPU joins those.
+        let slots = (rows.len >> point.len()).max(1);
+        let part_vars = (SLOT_BLOCKS / slots).checked_ilog2().unwrap_or(0) as usize;
+        let low_vars = point.len().saturating_sub(part_vars).max(MIN_PART_LOG);
+        let (low, high) = point.split_at(low_vars.min(point.len()));
         let on_one_gpu = |gpu: &Self, rows: &Column<D>, _| {
-            gpu.inner_products(kernel, &[(&rows.data, rows.len)], &gpu.local_eq(point))
+            gpu.inner_products(kernel, &[(&rows.data, rows.len)], &gpu.local_eq(low))
         };
         let on_group = |gpus: &GpuGroup<D>| {
-            gpus.map_rows(self, rows, 1 << point.len(), bytes, on_one_gpu)
+            gpus.map_rows(self, rows, 1 << low.len(), bytes, on_one_gpu)
                 .concat()
         };
-        self.group_if_sharded(&rows.data)
-            .map_or_else(|| on_one_gpu(self, rows, 0), on_group)
+        let parts = self
+            .group_if_sharded(&rows.data)
+            .map_or_else(|| on_one_gpu(self, rows, 0), on_group);
+        let eq = eq_vector(high);
+        let slots = parts.chunks_exact(eq.len());
+        slots.map(|slot| inner(slot, &eq)).collect()
+    }
+
+    /// Downloads the 32-bit words of several buffers on this GPU, with one wait.
+    fn download_all(&self, buffers: &[Buffer<D>]) -> Vec<Vec<u32>> {
+        if buffers.is_empty() {
+            return Vec::new();
+        }
+        let all = self.concatenate_local(buffers);
+        let mut words = all.read_words(0, all.len() / 4).into_iter();
+        let own = |buffer: &Buffer<D>| words.by_ref().take(buffer.len() / 4).collect();
+        buffers.iter().map(own).collect()
     }
 }
 
@@ -68,6 +94,18 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
         Some(fewest.saturating_mul(gpus.len()).min(usize::MAX / 2))
     }
 
+    // The GPUs of a group wait for each other's columns.
+    fn sharing_memory(&self, threads: usize, reserved_bytes: usize) -> Option<Self> {
+        self.group.is_none().then(|| Self {
+            share_bytes: self.free_bytes().saturating_sub(reserved_bytes) / threads,
+            ..self.clone()
+        })
+    }
+
+    fn run_in_flight(&self, tasks: InFlight<'_>) {
+        self.device.run_in_flight(tasks);
+    }
+
     fn joint_tree_kernels<S: HashSuite>(
         &self,
     ) -> Option<Box<dyn JointTreeKernels<Column<D>> + '_>> {
@@ -83,6 +121,18 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
             data: self.upload_sharded(cast_slice(&values)),
             len: values.len(),
         }
+    }
+
+    fn padded_base(&self, values: &[M31], len: usize) -> Column<D> {
+        let data = self.sharded(size_of::<M31>() * len, |gpu, range| {
+            let shard = gpu.zeros(range.len() / size_of::<M31>());
+            let bytes: &[u8] = cast_slice(values);
+            if range.start < bytes.len() {
+                shard.write(0, &bytes[range.start..range.end.min(bytes.len())]);
+            }
+            shard
+        });
+        Column { data, len }
     }
 
     fn int8(&self, values: Vec<i8>) -> Column<D> {
@@ -172,10 +222,21 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
     }
 
     fn symbols_base(&self, rows: &Column<D>, code: CodeShape, positions: &[usize]) -> Vec<M31> {
-        match self.sparse_encode(rows, code, positions) {
-            Some(symbols) => symbols.to_host(),
-            None => self.leaves_at(&self.codewords(rows, code), code, positions),
+        if rows.data.is_sharded() {
+            return self.leaves_at(&self.codewords(rows, code), code, positions);
         }
+        self.local_symbols(&Rows::Base(rows), code, positions)
+    }
+
+    fn masked_symbols(
+        &self,
+        rows: &Column<D>,
+        code: CodeShape,
+        masks: &Masks,
+        positions: &[usize],
+    ) -> Vec<M31> {
+        let symbols = self.symbols_base(rows, code, positions);
+        self.mask_leaves(symbols, code, masks, positions)
     }
 
     fn encode_int8<S: HashSuite>(
@@ -192,9 +253,7 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
         if let Some(gpus) = self.group_if_sharded(&rows.data) {
             return gpus.symbols_int8(self, rows, code, positions);
         }
-        self.symbols_of_runs(rows, 1, code, positions)
-            .unwrap_or_else(|| self.local_symbols(rows, code, positions))
-            .to_host()
+        self.local_symbols(&Rows::Int8(rows, 1), code, positions)
     }
 
     fn symbols_digits(
@@ -204,14 +263,11 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
         code: CodeShape,
         positions: &[usize],
     ) -> Vec<M31> {
-        match self.symbols_of_runs(rows, digits, code, positions) {
-            Some(symbols) => symbols.to_host(),
-            None => join_digit_symbols(
-                &self.symbols_int8(rows, code, positions),
-                digits,
-                positions.len(),
-            ),
+        if rows.data.is_sharded() {
+            let symbols = self.symbols_int8(rows, code, positions);
+            return join_digit_symbols(&symbols, digits, positions.len());
         }
+        self.local_symbols(&Rows::Int8(rows, digits), code, positions)
     }
 
     fn masked_digits(
@@ -222,7 +278,8 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
         masks: &Masks,
         positions: &[usize],
     ) -> Vec<M31> {
-        self.masked_weight_leaves(rows, digits, code, masks, positions)
+        let symbols = self.symbols_digits(rows, digits, code, positions);
+        self.mask_leaves(symbols, code, masks, positions)
     }
 
     fn nodes(&self, tree: &Tree<D>, indices: &[(u32, usize)]) -> Vec<Digest> {
@@ -266,11 +323,36 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
     }
 
     fn partials_base(&self, rows: &Column<D>, point: &[QM31]) -> Vec<QM31> {
-        self.evaluate_slots("dots_base", rows, 4, point)
+        self.slot_values("dots_base", rows, 4, point)
     }
 
     fn partials_int8(&self, rows: &Column<D>, point: &[QM31]) -> Vec<QM31> {
-        self.evaluate_slots("dots_int8", rows, 1, point)
+        self.slot_values("dots_int8", rows, 1, point)
+    }
+
+    fn sum_slots(&self, terms: &[(&Ext<D>, Vec<QM31>)]) -> Vec<Vec<QM31>> {
+        let sum = |(v, weights): &(&Ext<D>, Vec<QM31>)| {
+            let len = v.len / weights.len();
+            let matrix = Matrix {
+                entry_type: EntryType::Ext,
+                data: v.data.arg(),
+                rows: weights.len() as u64,
+                columns: len as u64,
+            };
+            self.combine_rows(matrix, weights, len).data
+        };
+        let sums: Vec<_> = terms.iter().map(sum).collect();
+        let words = self.download_all(&sums);
+        words.iter().map(|words| ext_from_words(words)).collect()
+    }
+
+    fn evaluate_slots(&self, vectors: &[Ext<D>], point: &[QM31]) -> Vec<Vec<QM31>> {
+        let inputs: Vec<_> = vectors.iter().map(|v| (&v.data, v.len)).collect();
+        let mut values = self
+            .inner_products("dots_ext", &inputs, &self.local_eq(point))
+            .into_iter();
+        let own = |v: &Ext<D>| values.by_ref().take(v.len >> point.len()).collect();
+        vectors.iter().map(own).collect()
     }
 
     fn outer(&self, low: &[QM31], high: &[QM31]) -> Ext<D> {
@@ -329,7 +411,7 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
     }
 
     fn bind_all(&self, vectors: &[&Ext<D>], r: QM31) -> Vec<Ext<D>> {
-        self.halve_local(vectors, Halving::Bind(r))
+        self.bind_vectors(vectors, &[r])
     }
 
     fn encode_ext(&self, message: &Ext<D>, code: CodeShape) -> Ext<D> {
@@ -377,19 +459,32 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
     }
 
     fn blocks_at(&self, word: &Ext<D>, step: u32, blocks: &[usize]) -> Vec<QM31> {
-        let width = 4u64 << step;
-        let total = blocks.len() << (step + 2);
-        let position_buffer = self.upload_positions(blocks.iter().copied());
-        let out = self.empty_ext(total / 4);
-        let args = [
-            word.data.arg(),
-            Arg::U64(width),
-            position_buffer.arg(),
-            Arg::U64(total as u64),
-            out.data.arg(),
-        ];
-        self.launch_over("gather_blocks", total as u64, &args);
-        out.to_host()
+        let out = self.gather_blocks(&word.data, EXT_BYTES << step, blocks.iter().copied());
+        ext_from_words(&out.read_words(0, out.len() / 4))
+    }
+
+    fn open_blocks(&self, queries: &[BlockQueries<'_, Self>], step: u32) -> Vec<TreeOpening<QM31>> {
+        let symbols = |query: &BlockQueries<'_, Self>| {
+            let blocks = query.blocks.iter().copied();
+            self.gather_blocks(&query.word.data, EXT_BYTES << step, blocks)
+        };
+        let mut buffers: Vec<_> = queries.iter().map(symbols).collect();
+        buffers.extend(
+            queries
+                .iter()
+                .filter_map(|it| self.gather_nodes(it.tree, &it.nodes)),
+        );
+        let mut words = self.download_all(&buffers);
+        let mut nodes = words.split_off(queries.len()).into_iter();
+        let opening = |(query, symbols): (&BlockQueries<'_, Self>, Vec<u32>)| TreeOpening {
+            symbols: ext_from_words(&symbols),
+            // The trees of a suite without kernels are on the host.
+            nodes: nodes.next().map_or_else(
+                || self.read_nodes(query.tree, &query.nodes),
+                |words| cast_slice(&words).to_vec(),
+            ),
+        };
+        queries.iter().zip(words).map(opening).collect()
     }
 
     fn grind<S: HashSuite>(&self, prefix: &Digest, bits: u32) -> u64 {

@@ -3,30 +3,27 @@
 //! plans the passes and caches the twiddles.
 
 use super::CudaBackend;
-use super::launch::{Buffer, Ext, WARP_SIZE, ext_arg};
+use super::launch::{Buffer, Ext, ext_arg};
 use crate::device::{Arg, Device};
-use obelysk_protocol::field::{FieldExpOps, M31, ONE, QM31};
+use obelysk_protocol::field::{FieldExpOps, M31, ONE, P, QM31};
 use obelysk_protocol::verifier::code::{CodeDomain, double_x};
 use obelysk_shard::kernels::CodeShape;
 use std::sync::{Arc, PoisonError};
 
-/// log2 of the number of 32-bit words in a tile. A block's threads then have 16 words each.
-const TILE_LOG: u32 = 12;
-/// log2 of the number of words in a large tile (32 KiB), which is used if it saves a pass.
-pub(super) const LARGE_TILE_LOG: u32 = 13;
-/// log2 of the minimum number of adjacent words that a strided tile loads together: half a cache
-/// line.
-const MIN_ADJACENT_LOG: u32 = 4;
-/// Maximum number of layers in a pass over strided tiles of the usual size.
-pub(super) const MAX_TOP_LAYERS: u32 = TILE_LOG - MIN_ADJACENT_LOG;
-/// log2 of the number of words that a thread holds in registers, as in `encode.cu`.
-const RADIX_LOG: u32 = 4;
-/// Maximum number of threads per block of an encoding kernel.
+/// log2 of the number of 32-bit words in a tile, as in `encode.cu`.
+const TILE_LOG: u32 = 13;
+/// Size of a tile in shared memory, with the gaps of `padded_word`.
+const TILE_BYTES: usize = 4 * (8192 + 1024 + 256);
+/// Number of threads in a block of an encoding kernel.
 const ENCODE_THREADS: u32 = 256;
+/// Maximum number of layers in a pass over strided tiles, whose runs are then one 32-byte sector.
+const MAX_STRIDED_LAYERS: u32 = 10;
+/// Minimum number of layers in such a pass, so that a block loads whole runs at a time.
+const MIN_STRIDED_LAYERS: u32 = 3;
 
-/// The doubled twiddles for one codeword length, layer by layer, and the twiddles' inverses.
+/// The twiddles for one codeword length and their inverses, as the heaps that `encode.cu` describes.
 pub(super) struct TwiddleTables<D: Device> {
-    twiddles: Buffer<D>,
+    pub(super) twiddles: Buffer<D>,
     inverses: Buffer<D>,
 }
 
@@ -44,45 +41,44 @@ struct Pass {
 #[derive(Clone, Copy)]
 pub(super) struct EncodeKernels {
     first_pass: &'static str,
-    later_passes: &'static str,
     /// log2 of the number of 32-bit words in a symbol.
     symbol_log: u32,
 }
 
 /// Encodes base-field elements.
 pub(super) const BASE: EncodeKernels = EncodeKernels {
-    first_pass: "encode_base_first",
-    later_passes: "encode_base_next",
+    first_pass: "encode_words",
     symbol_log: 0,
 };
 /// Encodes integers, stored as int8 digits, to base-field codewords.
 pub(super) const INT8: EncodeKernels = EncodeKernels {
     first_pass: "encode_int8_first",
-    later_passes: "encode_base_next",
-    symbol_log: 0,
+    ..BASE
 };
 /// Encodes extension-field elements.
 pub(super) const EXTENSION: EncodeKernels = EncodeKernels {
-    first_pass: "encode_ext_first",
-    later_passes: "encode_ext_next",
     symbol_log: 2,
+    ..BASE
 };
 
-/// Plans the passes over a message of `2^message_log` words, in execution order. All passes use
-/// full tiles: a pass with fewer layers loads more adjacent words.
-fn plan_passes(message_log: u32, symbol_log: u32, tile_log: u32) -> Vec<Pass> {
-    let mut low = message_log.min(tile_log);
+/// Plans the passes over a message of `2^message_log` words, in execution order.
+fn plan_passes(message_log: u32, symbol_log: u32) -> Vec<Pass> {
+    let mut low = if message_log > TILE_LOG {
+        TILE_LOG.min(message_log - MIN_STRIDED_LAYERS)
+    } else {
+        message_log
+    };
     let mut out = vec![Pass {
         lowest_layer: symbol_log,
         layers: low - symbol_log,
         adjacent_log: symbol_log,
     }];
-    for passes_left in (1..=(message_log - low).div_ceil(tile_log - MIN_ADJACENT_LOG)).rev() {
+    for passes_left in (1..=(message_log - low).div_ceil(MAX_STRIDED_LAYERS)).rev() {
         let layers = (message_log - low).div_ceil(passes_left);
         out.push(Pass {
             lowest_layer: low,
             layers,
-            adjacent_log: tile_log - layers,
+            adjacent_log: TILE_LOG - layers,
         });
         low += layers;
     }
@@ -90,21 +86,27 @@ fn plan_passes(message_log: u32, symbol_log: u32, tile_log: u32) -> Vec<Pass> {
     out
 }
 
-/// Computes all twiddles of a domain, in the layout described in `encode.cu`.
-fn twiddles(log_n: u32) -> Vec<M31> {
-    let points = CodeDomain::new(log_n).even_points();
-    let mut out: Vec<M31> = points.iter().map(|p| p.1).collect();
-    let mut layer: Vec<M31> = points.iter().step_by(2).map(|p| p.0).collect();
-    for _ in 1..log_n {
-        out.extend(&layer);
-        layer = layer.into_iter().step_by(2).map(double_x).collect();
-    }
-    out
+/// Returns the number of leaves in the heap of twiddles, and so the node of position 0. Short
+/// codewords repeat until they fill a tile.
+pub(super) fn first_node(log_n: u32) -> u32 {
+    1 << log_n.max(TILE_LOG)
 }
 
-/// Returns the offset of a layer's twiddles.
-fn layer_start(log_n: u32, layer: u32) -> usize {
-    (1usize << log_n) - (1usize << (log_n - layer))
+/// Computes the heap of a domain's twiddles. Unused entries are 1.
+fn twiddles(log_n: u32) -> Vec<M31> {
+    let points = CodeDomain::new(log_n).even_points();
+    let mut heap = vec![M31::from_u32_unchecked(1); first_node(log_n) as usize];
+    let mut layer: Vec<M31> = points.iter().map(|p| p.1).collect();
+    let mut next: Vec<M31> = points.iter().step_by(2).map(|p| p.0).collect();
+    for bit in 0..log_n {
+        let start = heap.len() >> (bit + 1);
+        for copy in heap[start..2 * start].chunks_exact_mut(layer.len()) {
+            copy.copy_from_slice(&layer);
+        }
+        layer = next;
+        next = layer.iter().copied().step_by(2).map(double_x).collect();
+    }
+    heap
 }
 
 impl<D: Device> CudaBackend<D> {
@@ -125,7 +127,8 @@ impl<D: Device> CudaBackend<D> {
             }
             let twiddles = twiddles(log_n);
             let inverses = M31::batch_inverse(&twiddles);
-            let doubled: Vec<u32> = twiddles.iter().map(|twiddle| 2 * twiddle.0).collect();
+            let centred = |t: &M31| t.0.wrapping_sub(if t.0 > P / 2 { P } else { 0 });
+            let doubled: Vec<u32> = twiddles.iter().map(|t| centred(t) << 1).collect();
             Arc::new(TwiddleTables {
                 twiddles: self.upload(bytemuck::cast_slice(&doubled)),
                 inverses: self.upload_base(&inverses),
@@ -144,69 +147,40 @@ impl<D: Device> CudaBackend<D> {
         code: CodeShape,
         words: &Buffer<D>,
     ) {
-        let message_log = code.h + kernels.symbol_log;
-        let [small, large] = [TILE_LOG, LARGE_TILE_LOG]
-            .map(|tile_log| plan_passes(message_log, kernels.symbol_log, tile_log));
-        let passes = if large.len() < small.len() {
-            large
-        } else {
-            small
-        };
-        self.launch_passes(kernels, from, rows, code, words, &passes);
-    }
-
-    /// Like [`Self::encode`] for base-field rows of at least a tile, but computes only the highest
-    /// `layers` layers, at most [`MAX_TOP_LAYERS`].
-    pub(super) fn encode_top_layers(
-        &self,
-        from: Arg,
-        rows: usize,
-        code: CodeShape,
-        layers: u32,
-        words: &Buffer<D>,
-    ) {
-        let pass = Pass {
-            lowest_layer: code.h - layers,
-            layers,
-            adjacent_log: TILE_LOG - layers,
-        };
-        self.launch_passes(BASE, &[from], rows, code, words, &[pass]);
-    }
-
-    fn launch_passes(
-        &self,
-        kernels: EncodeKernels,
-        from: &[Arg],
-        rows: usize,
-        code: CodeShape,
-        words: &Buffer<D>,
-        passes: &[Pass],
-    ) {
         let tables = self.twiddle_tables(code.log_n());
+        let message_log = code.h + kernels.symbol_log;
         let log_n = code.log_n() + kernels.symbol_log;
-        let input = [from, &[Arg::U32(code.h + kernels.symbol_log)]].concat();
+        let n = (rows as u64) << log_n;
+        let passes = plan_passes(message_log, kernels.symbol_log);
         for (i, pass) in passes.iter().enumerate() {
             let (kernel, input) = if i == 0 {
-                (kernels.first_pass, input.as_slice())
+                let input = [from, &[Arg::U32(message_log)]].concat();
+                (kernels.first_pass, input)
             } else {
-                (kernels.later_passes, &[][..])
+                (BASE.first_pass, vec![words.arg(), Arg::U32(log_n)])
+            };
+            // The first of several passes reads each message once for every copy of it, and the
+            // last reads as many twiddles as words, the same for every row.
+            let (ways, way_log) = match (i == 0, i + 1 == passes.len()) {
+                (true, false) => (1 << code.blowup_log, message_log - TILE_LOG),
+                (false, true) => (rows as u32, log_n - TILE_LOG),
+                _ => (1, 0),
             };
             let args = [
+                Arg::U32(log_n),
+                Arg::U64(n),
                 words.arg(),
                 tables.twiddles.arg(),
-                Arg::U32(log_n),
+                Arg::U32(first_node(code.log_n()) << kernels.symbol_log),
                 Arg::U32(pass.lowest_layer),
-                Arg::U32(pass.layers),
                 Arg::U32(pass.adjacent_log),
+                Arg::U32(pass.layers),
+                Arg::U32(ways),
+                Arg::U32(way_log),
             ];
-            let tile_log = pass.layers + pass.adjacent_log;
-            self.launch_grid(
-                kernel,
-                (rows as u64) << (log_n - tile_log),
-                (1u32 << tile_log >> RADIX_LOG).clamp(WARP_SIZE, ENCODE_THREADS),
-                4 << tile_log,
-                &[input, &args].concat(),
-            );
+            let tiles = n.div_ceil(1 << TILE_LOG);
+            let args = [&input[..], &args].concat();
+            self.launch_grid(kernel, tiles, ENCODE_THREADS, TILE_BYTES, &args);
         }
     }
 
@@ -222,7 +196,9 @@ impl<D: Device> CudaBackend<D> {
         let tables = self.twiddle_tables(code.log_n());
         // 2^30 is the inverse of 2 modulo 2^31 - 1.
         let half = M31::from_u32_unchecked(1 << 30);
-        let inverses = tables.inverses.arg_at(4 * layer_start(code.log_n(), round));
+        let inverses = tables
+            .inverses
+            .arg_at(4 * (first_node(code.log_n()) as usize >> (round + 1)));
         let even = ext_arg((ONE - alpha) * half);
         let odd = ext_arg(alpha * half);
         let n = out.len as u64;
@@ -247,21 +223,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn passes_cover_each_layer_once_top_down_with_equal_tiles() {
+    fn passes_cover_each_layer_once_top_down() {
         for (h, symbol_log) in (0..28).flat_map(|h| [(h, 0), (h + 2, 2)]) {
-            for tile_log in [TILE_LOG, LARGE_TILE_LOG] {
-                let mut below = h;
-                for pass in plan_passes(h, symbol_log, tile_log) {
-                    assert!(
-                        pass.lowest_layer + pass.layers == below
-                            && pass.lowest_layer >= pass.adjacent_log
-                            && pass.layers + pass.adjacent_log == tile_log.min(h),
-                        "{h} {pass:?}"
-                    );
-                    below = pass.lowest_layer;
-                }
-                assert_eq!(below, symbol_log);
+            let mut below = h;
+            for pass in plan_passes(h, symbol_log) {
+                let is_strided = pass.lowest_layer > pass.adjacent_log;
+                assert!(
+                    pass.lowest_layer + pass.layers == below
+                        && if is_strided {
+                            (MIN_STRIDED_LAYERS..=MAX_STRIDED_LAYERS).contains(&pass.layers)
+                        } else {
+                            pass.lowest_layer == symbol_log && below <= TILE_LOG
+                        },
+                    "{h} {pass:?}"
+                );
+                below = pass.lowest_layer;
             }
+            assert_eq!(below, symbol_log);
         }
     }
 
@@ -273,7 +251,7 @@ mod tests {
             for layer in 0..log_n {
                 for pair in 0..1usize << (log_n - 1 - layer) {
                     assert_eq!(
-                        all[layer_start(log_n, layer) + pair],
+                        all[(all.len() >> (layer + 1)) + pair],
                         domain.twiddle(layer, pair),
                         "{log_n} {layer} {pair}"
                     );

@@ -1,9 +1,10 @@
 //! Stores the layers of the LogUp tree, which adds up the lookups' fractions in pairs, and computes
 //! each layer from the one below. The constant padding leaves after the last table are not stored.
-//! One launch computes two layers, and the host computes the few layers below the root.
+//! One launch computes two layers.
 
 use super::CudaBackend;
-use super::launch::{Buffer, EXT_BYTES, ext_from_words, threads_for};
+use super::affine_layers::AffineLayer;
+use super::launch::{Buffer, EXT_BYTES, ext_arg, ext_from_words, threads_for};
 use super::multi_gpu::ShardedFractions;
 use super::range_checks::SplitLayer;
 use super::streamed::StreamedLayer;
@@ -11,9 +12,9 @@ use crate::device::{Arg, Device, DeviceError, abort_step};
 use obelysk_protocol::field::{M31, ONE, QM31, ZERO};
 use std::sync::Arc;
 
-/// log2 of the number of fractions in the largest layer that the host handles. Its sumcheck takes
+/// log2 of the number of fractions in the largest layer whose rounds the host computes. They take
 /// under two thousand multiplications, about as long as one more wait for the device.
-pub(super) const MAX_HOST_LOG: usize = 8;
+const MAX_HOST_LOG: usize = 8;
 
 /// The numerators, then the denominators, of an even and an odd fraction.
 pub(super) type Children = [QM31; 4];
@@ -27,13 +28,13 @@ pub(super) enum LayerStorage<D: Device> {
     Resident(ResidentFractions<D>),
     /// In device memory, with the range checks in the base field.
     Split(SplitLayer<D>),
+    /// Read from the indices of a weighted tree.
+    Indexed(AffineLayer<D>),
     /// Not stored, but recomputed from the columns on every read, one tile (a range of fractions)
     /// at a time.
     Streamed(StreamedLayer<D>),
     /// Split across the GPUs of a group.
     Sharded(ShardedFractions<D>),
-    /// In host memory, including the constant fractions.
-    Host(Vec<Children>),
 }
 
 /// The field of a layer's numerators: the base field for the leaves, and else the extension field.
@@ -44,6 +45,10 @@ pub(super) enum NumeratorField {
 }
 
 impl NumeratorField {
+    pub(super) const fn at_level(level: usize) -> Self {
+        if level == 0 { Self::Base } else { Self::Ext }
+    }
+
     const fn bytes(self) -> usize {
         match self {
             Self::Base => size_of::<M31>(),
@@ -68,7 +73,7 @@ pub(super) struct ResidentFractions<D: Device> {
 pub(super) struct LayerOutput {
     pub(super) num: Arg,
     pub(super) den: Arg,
-    /// The `TileMap` of `logup.cu`. Only bindings and the leaves' grandparents take one.
+    /// The `TileMap` of `logup.cu`. Only bindings and the leaves' highest layer take one.
     pub(super) tiles: [Arg; 2],
 }
 
@@ -150,17 +155,12 @@ impl<D: Device> ResidentFractions<D> {
         [num, den, Arg::U64(self.stored_len as u64)]
     }
 
-    /// Downloads the first `count` pairs of fractions. All fractions take only one transfer.
-    fn download_pairs(&self, count: usize) -> Vec<Children> {
-        let stored = self.stored_len.min(2 * count);
-        let den_words = EXT_BYTES / 4 * stored;
-        let num_words = self.field.bytes() / 4 * stored;
-        let words = if stored == self.stored_len {
-            self.data.read_words(0, den_words + num_words)
-        } else {
-            let den = self.data.read_words(0, den_words);
-            [den, self.numerators().read_words(0, num_words)].concat()
-        };
+    /// Downloads all pairs of fractions.
+    fn download_pairs(&self) -> Vec<Children> {
+        let count = 1 << self.log_size.saturating_sub(1);
+        let den_words = EXT_BYTES / 4 * self.stored_len;
+        let num_words = self.field.bytes() / 4 * self.stored_len;
+        let words = self.data.read_words(0, den_words + num_words);
         let (den, num) = words.split_at(den_words);
         let mut num = match self.field {
             NumeratorField::Base => num
@@ -197,11 +197,16 @@ impl<D: Device> Fractions<D> {
         fractions
     }
 
+    /// Returns the two fractions of the top layer.
+    pub(super) fn root_children(&self) -> Children {
+        self.resident().download_pairs()[0]
+    }
+
     /// Downloads the layer if it is in device memory and small enough for the host.
     pub(super) fn download_if_small(&self) -> Option<Vec<Children>> {
         match &self.0 {
             LayerStorage::Resident(layer) if layer.log_size <= MAX_HOST_LOG => {
-                Some(layer.download_pairs(1 << layer.log_size.saturating_sub(1)))
+                Some(layer.download_pairs())
             }
             _ => None,
         }
@@ -242,70 +247,49 @@ impl<D: Device> CudaBackend<D> {
 
     /// Computes the layer above this one, by adding adjacent pairs of fractions.
     pub(super) fn parent_layer(&self, fractions: &Fractions<D>) -> Fractions<D> {
-        fractions.download_if_small().map_or_else(
-            || self.parent_in_place(fractions),
-            |children| Fractions(LayerStorage::Host(host_parents(&children))),
-        )
-    }
-
-    /// Like [`Self::parent_layer`], but never moves a layer to the host.
-    pub(super) fn parent_in_place(&self, fractions: &Fractions<D>) -> Fractions<D> {
         match &fractions.0 {
-            LayerStorage::Resident(layer) => self.resident_parent_layer(layer).into(),
+            LayerStorage::Resident(layer) => self.weighted_parent(layer, [ONE; 2]).into(),
             LayerStorage::Split(layer) => layer.parent(),
             LayerStorage::Streamed(layer) => self.streamed_parent_layer(layer),
             LayerStorage::Sharded(layer) => layer.group.parent_layer(layer),
-            LayerStorage::Host(children) => Fractions(LayerStorage::Host(host_parents(children))),
+            LayerStorage::Indexed(_) => abort_misplaced("a weighted parent"),
         }
     }
 
-    pub(super) fn resident_parent_layer(
+    /// Returns the layer above this one. It and the next have their odd numerators times `odd_weights`.
+    pub(super) fn weighted_parent(
         &self,
         layer: &ResidentFractions<D>,
+        odd_weights: [QM31; 2],
     ) -> ResidentFractions<D> {
         if let Some(parent) = &layer.parent {
             return ResidentFractions::clone(parent);
         }
         let parent = self.empty_parent(layer);
         let grandparent = self.empty_parent(&parent);
-        self.launch_layers(layer, [parent.output(0), grandparent.output(0)]);
+        let outputs = [parent.output(0), grandparent.output(0)];
+        self.launch_layers(layer, outputs, odd_weights);
         parent.with_parent(grandparent)
     }
 
     /// Writes the parents and the grandparents of a layer's fractions to `outputs`. The layer must
     /// be above the leaves, whose own launch computes theirs.
-    pub(super) fn launch_layers(&self, layer: &ResidentFractions<D>, outputs: [LayerOutput; 2]) {
+    pub(super) fn launch_layers(
+        &self,
+        layer: &ResidentFractions<D>,
+        outputs: [LayerOutput; 2],
+        odd_weights: [QM31; 2],
+    ) {
         let mut args = layer.args().to_vec();
         args.extend(outputs.iter().flat_map(LayerOutput::args));
-        self.launch_over_quads("logup_layers", layer.stored_len, &args);
+        args.extend(odd_weights.map(ext_arg));
+        self.launch_for_each("logup_layers", layer.stored_len.div_ceil(4), &args);
     }
 
-    /// Launches a kernel with one thread for every four of `count` fractions.
-    pub(super) fn launch_over_quads(&self, kernel: &'static str, count: usize, args: &[Arg]) {
-        let quads = count.div_ceil(4) as u64;
-        let threads = threads_for(quads);
-        self.launch_grid(kernel, quads.div_ceil(threads.into()), threads, 0, args);
+    /// Launches a kernel with one thread for each of `count` items.
+    pub(super) fn launch_for_each(&self, kernel: &'static str, count: usize, args: &[Arg]) {
+        let threads = threads_for(count as u64);
+        let blocks = (count as u64).div_ceil(threads.into());
+        self.launch_grid(kernel, blocks, threads, 0, args);
     }
-
-    /// Returns the layer's first two fractions, which in the top layer are the root's children.
-    pub(super) fn root_children(&self, fractions: &Fractions<D>) -> Children {
-        match &fractions.0 {
-            LayerStorage::Resident(layer) => layer.download_pairs(1)[0],
-            LayerStorage::Split(layer) => self.root_children(&self.bind_split(layer, [ZERO; 2])),
-            LayerStorage::Streamed(layer) => self.first_pair(layer).download_pairs(1)[0],
-            LayerStorage::Sharded(layer) => self.root_children(&layer.shards[0]),
-            LayerStorage::Host(children) => children[0],
-        }
-    }
-}
-
-/// Adds each pair of fractions, and pairs up the sums.
-fn host_parents(children: &[Children]) -> Vec<Children> {
-    let add = |[n0, n1, d0, d1]: Children| [n0 * d1 + n1 * d0, d0 * d1];
-    let pair_up = |pairs: &[Children]| {
-        let [n0, d0] = add(pairs[0]);
-        let [n1, d1] = pairs.get(1).map_or([ZERO, ONE], |&odd| add(odd));
-        [n0, n1, d0, d1]
-    };
-    children.chunks(2).map(pair_up).collect()
 }

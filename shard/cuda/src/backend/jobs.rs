@@ -2,7 +2,7 @@
 //! each job, and every job gets a number of warps in proportion to its work (see `jobs.cuh`).
 
 use super::CudaBackend;
-use super::launch::{THREADS_PER_BLOCK, WARP_SIZE};
+use super::launch::WARP_SIZE;
 use crate::device::{Arg, Device};
 use bytemuck::{Pod, cast_slice};
 
@@ -10,7 +10,9 @@ use bytemuck::{Pod, cast_slice};
 /// GPU runs at once, so that the last of them leave little of it idle.
 const TARGET_THREADS: u64 = 1 << 19;
 /// Minimum number of instructions per thread. Finding its job costs a thread about as many.
-const MIN_THREAD_COST: u64 = 128;
+pub(super) const MIN_THREAD_COST: u64 = 128;
+/// Number of warps in a block. Small blocks waste fewer of the registers of a multiprocessor.
+const BLOCK_WARPS: u32 = 4;
 /// Alignment in bytes of the part of the table that follows the descriptors.
 const STARTS_ALIGNMENT: usize = 16;
 
@@ -85,7 +87,7 @@ impl<D: Device> CudaBackend<D> {
             Arg::U32(count as u32),
         ];
         let warps = starts[count];
-        let block_warps = warps.min(THREADS_PER_BLOCK / WARP_SIZE);
+        let block_warps = warps.min(BLOCK_WARPS);
         self.launch_grid(
             kernel,
             u64::from(warps.div_ceil(block_warps)),

@@ -5,13 +5,29 @@ use super::CudaBackend;
 use super::encode::BASE;
 use super::launch::{Buffer, Column};
 use super::poseidon;
-use super::tree::{DIGEST_BYTES, DeviceSuite, HashKernel, LeafHasher};
+use super::tree::{DIGEST_BYTES, DeviceSuite, HashKernel, LeafHasher, Tree};
 use crate::device::{Arg, Device};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::joint::MAX_PACKED_ROWS;
-use obelysk_shard::kernels::groups::JointTreeKernels;
+use obelysk_shard::kernels::groups::{JointTreeKernels, ResidentTree};
 use obelysk_shard::kernels::{CodeShape, Masks};
+
+/// A group's tree stays on the GPU if it takes at most the free memory divided by this number. The
+/// trees of all groups of a proof then take too little to displace anything.
+const RESIDENT_TREE_DIVISOR: usize = 256;
+
+/// The upper levels of a joint tree, with their GPU.
+struct UpperTree<D: Device> {
+    gpu: CudaBackend<D>,
+    tree: Tree<D>,
+}
+
+impl<D: Device> ResidentTree for UpperTree<D> {
+    fn nodes(&self, ids: &[(u32, usize)]) -> Vec<Digest> {
+        self.gpu.read_nodes(&self.tree, ids)
+    }
+}
 
 /// The kernels of joint trees in one suite.
 pub(super) struct JointHasher<'a, D: Device> {
@@ -104,5 +120,17 @@ impl<D: Device> JointTreeKernels<Column<D>> for JointHasher<'_, D> {
         let gpu = self.backend.owner_of(&states.data);
         let tree = gpu.build_tree_levels(self.suite, states.data, states.len.ilog2());
         gpu.read_levels(&tree, level)
+    }
+
+    fn resident_from(&self, states: &Column<D>, level: u32) -> Option<Box<dyn ResidentTree>> {
+        let gpu = self.backend.owner_of(&states.data);
+        let fits = states.data.len() >> level <= gpu.free_bytes() / RESIDENT_TREE_DIVISOR;
+        fits.then(|| {
+            let whole = gpu.build_tree_levels(self.suite, states.data.clone(), states.len.ilog2());
+            let tree = gpu.tree_above(&whole, level);
+            // A handle of its own holds none of the span's buffers.
+            let gpu = CudaBackend::from_shared_device(gpu.memory.clone());
+            Box::new(UpperTree { gpu, tree }) as Box<dyn ResidentTree>
+        })
     }
 }

@@ -18,10 +18,9 @@ pub(super) struct Source {
     pub(super) high_mask: u32,
     /// Bit position at which the high bits are inserted into the element index.
     pub(super) place: u32,
-    /// 1 if the elements are in the extension field, 0 if they are in the base field.
-    pub(super) is_ext: u32,
     /// Index of the element stored at `data`. Earlier elements are not in this buffer.
     pub(super) first: u32,
+    pub(super) unused: u32,
 }
 
 /// Marks an absent factor, which counts as 1.
@@ -45,35 +44,18 @@ pub(super) struct TermGroup {
     pub(super) common: [u32; 2],
 }
 
-/// A column whose lowest variable is to be bound to a sumcheck challenge.
-#[derive(Clone, Copy, Debug, Default, Pod, Zeroable)]
-#[repr(C)]
-pub(super) struct Binding {
-    /// Device address of the column.
-    pub(super) from: u64,
-    /// Device address of the bound column.
-    pub(super) to: u64,
-    /// Number of elements after binding.
-    pub(super) length: u64,
-    pub(super) is_ext: u32,
-    pub(super) unused: u32,
-}
-
 /// Returns the host's struct sizes and field offsets, in the order in which the `layout` kernel
 /// writes them.
-fn sizes_and_offsets() -> [usize; 11] {
+fn sizes_and_offsets() -> [usize; 8] {
     [
         EXT_BYTES,
         size_of::<Source>(),
         offset_of!(Source, low_mask),
-        offset_of!(Source, is_ext),
+        offset_of!(Source, first),
         size_of::<BaseTerm>(),
         offset_of!(BaseTerm, factors),
         size_of::<TermGroup>(),
         offset_of!(TermGroup, common),
-        size_of::<Binding>(),
-        offset_of!(Binding, length),
-        offset_of!(Binding, is_ext),
     ]
 }
 

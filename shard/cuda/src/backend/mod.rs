@@ -4,18 +4,21 @@
 //! A device failure aborts the current step (see [`crate::attempt`]), so the backend never returns
 //! a guessed result.
 
+mod affine_layers;
+mod binding;
 mod check;
-mod chip;
 mod claim;
 mod codewords;
 mod commit;
 mod compressed_upload;
 mod constants;
 mod encode;
+mod final_rounds;
 mod fold;
 mod fractions;
 mod gathered_weights;
 mod gkr;
+mod gram;
 mod grind;
 mod indices;
 mod jobs;
@@ -37,20 +40,21 @@ mod pool;
 mod poseidon;
 mod program;
 mod proof;
+mod queued_trees;
 mod range_checks;
 mod sharing;
 mod sources;
-mod sparse_encode;
 mod streamed;
+mod sum_tables;
 mod sums;
 mod symbols;
 mod tables;
 mod tree;
 mod vectors;
+mod weighted_trees;
 mod weights;
 
 pub use check::self_test;
-pub use chip::Chip;
 pub use codewords::Words;
 pub use constants::MIN_CACHED_BYTES;
 pub use fractions::Fractions;
@@ -83,6 +87,8 @@ pub struct CudaBackend<D: Device> {
     poseidon: Arc<PoseidonCache<D>>,
     /// The resident input hidden state, if this backend was created for one particular segment.
     input_state: Option<Buffer<D>>,
+    /// Whether segments leave their output state on the device, without a copy on the host.
+    holds_output: bool,
     /// The results that make witnesses quick to compute again.
     retained: Arc<RetainedResults<D>>,
     /// The keys and values of continued proofs.
@@ -93,6 +99,8 @@ pub struct CudaBackend<D: Device> {
     reserved_weights: Option<Buffer<D>>,
     /// Upper bound, in bytes, on the device memory that is treated as free.
     memory_limit: usize,
+    /// The part of the free memory that this handle's thread may take, while others work too.
+    share_bytes: usize,
     /// The GPU group, if this backend is the group's first GPU and acts for the whole group.
     group: Option<Arc<GpuGroup<D>>>,
     /// The group's first GPU, if this backend is one of the other members.
@@ -142,11 +150,13 @@ impl<D: Device> CudaBackend<D> {
             constants: Arc::default(),
             poseidon: Arc::default(),
             input_state: None,
+            holds_output: false,
             retained: Arc::default(),
             pages: Arc::default(),
             retained_span: None,
             reserved_weights: None,
             memory_limit: usize::MAX,
+            share_bytes: usize::MAX,
             group: None,
             first_gpu: None,
             shard_min_log: SHARD_MIN_LOG,
@@ -165,9 +175,9 @@ impl<D: Device> CudaBackend<D> {
         Self::from_gpus(self.gpus().iter().map(gpu).collect(), self.shard_min_log)
     }
 
-    /// Returns the number of free bytes on the device, capped by the memory limit.
+    /// Returns the number of free bytes on the device, capped by the memory limit and the share.
     fn free_bytes(&self) -> usize {
-        self.memory.free_bytes().min(self.memory_limit)
+        (self.memory.free_bytes()).min(self.memory_limit.min(self.share_bytes))
     }
 
     /// Like [`Self::free_bytes`], with the memory that a failed allocation takes from the retained
@@ -177,7 +187,7 @@ impl<D: Device> CudaBackend<D> {
             .memory
             .free_bytes()
             .saturating_add(self.retained.bytes() + self.pages.bytes());
-        available.min(self.memory_limit)
+        available.min(self.memory_limit.min(self.share_bytes))
     }
 
     /// Returns the device, or the first device of a group.

@@ -3,27 +3,30 @@
 //! blocks (tiles).
 
 use super::CudaBackend;
-use super::launch::{Buffer, Column};
+use super::launch::{Buffer, Column, threads_for};
 use crate::device::{Arg, Device};
 use bytemuck::{cast_slice, cast_vec};
 use obelysk_protocol::circuit::segment::MatrixShape;
 use obelysk_shard::kernels::proof::{MatrixLocation, ResidentWeights};
 
-/// log2 of the number of consecutive bytes that a thread of `tiles.cuh` loads at once (a piece).
+/// log2 of the number of consecutive bytes that a thread of `matmul.cuh` loads at once (a piece).
 /// They must be aligned, and in one tile of the weights.
-pub(super) const PIECE_LOG: u32 = 4;
-/// log2 of the number of inputs that a thread block holds in one stage of shared memory.
-pub(super) const STAGE_LOG: u32 = 6;
-/// Number of rows of the right operand that one tensor-core instruction multiplies.
-pub(super) const ROW_GROUP: usize = 8;
+const PIECE_LOG: u32 = 4;
 /// Number of rows of each operand that a thread block multiplies.
 const BLOCK_SIDE: usize = 128;
-/// Number of columns that one thread block multiplies, which must therefore share an expert.
-pub(super) const ROUTED_COLUMNS: usize = BLOCK_SIDE / 2;
-/// Number of threads per block, for which `tiles.cuh` is written.
+/// Number of inputs that a thread block multiplies at a time, as in `matmul.cuh`.
+const STEP_INPUTS: usize = 32;
+/// Number of columns that one warp multiplies, which must therefore share an expert.
+pub(super) const ROUTED_COLUMNS: usize = 32;
+/// Size of a thread block's shared memory: three stages of both bytes of both operands.
+const STAGES_BYTES: usize = 3 * 4 * BLOCK_SIDE * STEP_INPUTS;
+/// Number of thread blocks that keep a large GPU busy, since a multiprocessor runs one at a time.
+const BUSY_BLOCKS: usize = 132;
+/// Minimum number of inputs of a thread block that shares its tile. With fewer, its atomic additions
+/// would take as long as its products.
+const MIN_PART_INPUTS: usize = 512;
+/// Number of threads per block, for which `matmul.cuh` is written.
 const BLOCK_THREADS: u32 = 256;
-/// Size of the shared memory: two stages of both operands.
-const SHARED_BYTES: usize = (4 * BLOCK_SIDE) << STAGE_LOG;
 
 /// Matrices in the registered weights that take the same input, each with its offset.
 pub(super) struct Matrices<'a, D: Device> {
@@ -44,7 +47,53 @@ pub(super) struct Routing<'a> {
     pub(super) first_inputs: &'a [u32],
 }
 
+/// The values by which matrices are multiplied.
+pub(super) struct Activations<'a, D: Device> {
+    /// 32-bit integers, indexed by channel and then by row.
+    pub(super) values: &'a Buffer<D>,
+    pub(super) channels: usize,
+    pub(super) rows: usize,
+    /// The row that each column reads, if not its own.
+    pub(super) sources: Option<&'a [u32]>,
+    /// Number of limbs of a value, each of 16 bits at most. Every limb has its own columns.
+    pub(super) limbs: usize,
+    /// Number of bits in each limb but the last.
+    pub(super) limb_bits: u8,
+}
+
+impl<D: Device> Activations<'_, D> {
+    /// Returns the number of columns of their product.
+    pub(super) fn columns(&self) -> usize {
+        self.limbs * self.sources.map_or(self.rows, <[u32]>::len)
+    }
+}
+
+/// Activations that are split into bytes, as `forward.cu` describes.
+pub(super) struct ByteColumns<D: Device> {
+    pub(super) bytes: Buffer<D>,
+    pub(super) count: usize,
+    /// Number of first columns whose high bytes are zero.
+    pub(super) narrow_count: usize,
+}
+
 impl<D: Device> Matrices<'_, D> {
+    /// Returns the end of each thread block's columns, which all have the same expert.
+    fn tile_ends(&self, columns: usize) -> Vec<u32> {
+        let runs: Vec<usize> = self.routing.map_or(vec![columns], |routing| {
+            let experts = routing.first_inputs.chunk_by(|a, b| a == b);
+            experts.map(|run| run.len() * ROUTED_COLUMNS).collect()
+        });
+        let mut ends = Vec::new();
+        let mut end = 0;
+        for len in runs {
+            for first in (0..len).step_by(BLOCK_SIDE) {
+                end += BLOCK_SIDE.min(len - first) as u32;
+                ends.push(end);
+            }
+        }
+        ends
+    }
+
     /// Returns the entries, with matrices that follow one another in memory joined. Tiles are
     /// ordered by output, so such matrices form one matrix with all their outputs.
     fn joined_entries(&self) -> Vec<(MatrixShape, usize)> {
@@ -62,18 +111,6 @@ impl<D: Device> Matrices<'_, D> {
 }
 
 impl<D: Device> CudaBackend<D> {
-    /// Launches a kernel of `tiles.cuh` over operands with these numbers of rows.
-    pub(super) fn launch_product(
-        &self,
-        kernel: &'static str,
-        left_rows: usize,
-        right_rows: usize,
-        args: &[Arg],
-    ) {
-        let blocks = left_rows.div_ceil(BLOCK_SIDE) * right_rows.div_ceil(BLOCK_SIDE);
-        self.launch_grid(kernel, blocks as u64, BLOCK_THREADS, SHARED_BYTES, args);
-    }
-
     /// Computes `out[n][t] = sum_k W[n][k] x[k][t]` with wrapping sums, for an input on the host.
     /// `W` is the weight matrix, `n` an output channel, `k` an input channel and `t` a column of
     /// `x`.
@@ -92,16 +129,17 @@ impl<D: Device> CudaBackend<D> {
             tile_logs,
             routing: None,
         };
-        cast_vec(
-            self.multiply_all_digits(
-                &matrices,
-                resident.digits,
-                resident.plane,
-                &self.constant(cast_slice(x)),
-                columns,
-            )
-            .read_words(0, shape.outputs * columns),
-        )
+        let values: Vec<i32> = x.iter().map(|&value| value.into()).collect();
+        let x = Activations {
+            values: &self.constant(cast_slice(&values)),
+            channels: shape.inputs,
+            rows: columns,
+            sources: None,
+            limbs: 1,
+            limb_bits: 0,
+        };
+        let out = self.multiply_all_digits(&matrices, resident.digits, resident.plane, &x);
+        cast_vec(out.read_words(0, shape.outputs * columns))
     }
 
     /// Multiplies the matrices by 16-bit values on the device, and returns their 32-bit outputs
@@ -111,18 +149,18 @@ impl<D: Device> CudaBackend<D> {
         matrices: &Matrices<'_, D>,
         digits: usize,
         plane: usize,
-        x: &Buffer<D>,
-        columns: usize,
+        x: &Activations<'_, D>,
     ) -> Buffer<D> {
+        let x = &self.split_into_bytes(x);
         if self.group_if_sharded(&matrices.weights.data).is_none() {
-            return self.multiply_locally(matrices, digits, plane, x, columns);
+            return self.multiply_locally(matrices, digits, plane, x);
         }
         // The digits of a weight are on different GPUs.
-        let out = self.multiply_one_digit(matrices, x, columns);
+        let out = self.multiply_one_digit(matrices, x);
         let n = matrices
             .entries
             .iter()
-            .map(|(shape, _)| (shape.outputs * columns) as u64)
+            .map(|(shape, _)| (shape.outputs * x.count) as u64)
             .sum();
         for digit in 1..digits {
             let entries: Vec<_> = matrices
@@ -136,7 +174,6 @@ impl<D: Device> CudaBackend<D> {
                     ..*matrices
                 },
                 x,
-                columns,
             );
             self.launch_over(
                 "add_cells",
@@ -156,13 +193,12 @@ impl<D: Device> CudaBackend<D> {
     pub(super) fn multiply_one_digit(
         &self,
         matrices: &Matrices<'_, D>,
-        x: &Buffer<D>,
-        columns: usize,
+        x: &ByteColumns<D>,
     ) -> Buffer<D> {
         if let Some(group) = self.group_if_sharded(&matrices.weights.data) {
-            return group.multiply(self, matrices, x, columns);
+            return group.multiply(self, matrices, x);
         }
-        self.multiply_locally(matrices, 1, 0, x, columns)
+        self.multiply_locally(matrices, 1, 0, x)
     }
 
     /// Like [`Self::multiply_all_digits`], for weights on this GPU.
@@ -171,9 +207,9 @@ impl<D: Device> CudaBackend<D> {
         matrices: &Matrices<'_, D>,
         digits: usize,
         plane: usize,
-        x: &Buffer<D>,
-        columns: usize,
+        x: &ByteColumns<D>,
     ) -> Buffer<D> {
+        let columns = x.count;
         let entries = matrices.joined_entries();
         let stored_inputs = entries.first().map_or(0, |(shape, _)| shape.inputs);
         let inputs = matrices
@@ -188,18 +224,20 @@ impl<D: Device> CudaBackend<D> {
         let (tile_inputs_log, tile_outputs_log) = matrices.tile_logs;
         let is_aligned = |bytes: u64| bytes.is_multiple_of(1 << PIECE_LOG);
         let has_whole_pieces = tile_inputs_log as u32 >= PIECE_LOG
-            && (digits == 1 || is_aligned(plane as u64))
+            && (digits == 1 || digits == 2 && is_aligned(plane as u64))
             && entries
                 .iter()
                 .all(|&(_, offset)| is_aligned(weights.address() + offset as u64));
-        let bytes = has_whole_pieces.then(|| self.split_into_bytes(x, inputs, columns));
+        let tile_ends = matrices.tile_ends(columns);
         let mut outputs_done = 0;
         for (shape, offset) in entries {
-            let args = [
+            let out = out.slice(4 * outputs_done * columns, 4 * shape.outputs * columns);
+            outputs_done += shape.outputs;
+            let mut args = vec![
                 weights.arg_at(offset),
                 Arg::U64(plane as u64),
                 Arg::U32(digits as u32),
-                bytes.as_ref().unwrap_or(x).arg(),
+                x.bytes.arg(),
                 Arg::U32(inputs as u32),
                 Arg::U32(stored_inputs as u32),
                 first_inputs.as_ref().map_or(Arg::Address(0), Buffer::arg),
@@ -207,31 +245,59 @@ impl<D: Device> CudaBackend<D> {
                 Arg::U32(tile_inputs_log as u32),
                 Arg::U32(tile_outputs_log as u32),
                 Arg::U64(shape.outputs as u64),
-                out.arg_at(4 * outputs_done * columns),
+                out.arg(),
             ];
-            if has_whole_pieces {
-                let byte_rows = 2 * columns.next_multiple_of(ROW_GROUP);
-                self.launch_product("multiply_tiles", shape.outputs, byte_rows, &args);
-            } else {
+            if !has_whole_pieces {
                 self.launch_over("multiply_each", (shape.outputs * columns) as u64, &args);
+                continue;
             }
-            outputs_done += shape.outputs;
+            let tiles = shape.outputs.div_ceil(BLOCK_SIDE) * tile_ends.len();
+            let parts = (BUSY_BLOCKS / tiles.max(1))
+                .min(inputs / MIN_PART_INPUTS)
+                .max(1);
+            if parts > 1 || !columns.is_multiple_of(2) {
+                self.clear(&out);
+            }
+            let ends = self.upload(cast_slice(&tile_ends));
+            args.push(ends.arg());
+            args.extend([tile_ends.len(), x.narrow_count, parts].map(|n| Arg::U32(n as u32)));
+            let blocks = (tiles * parts) as u64;
+            self.launch_grid("multiply_tiles", blocks, BLOCK_THREADS, STAGES_BYTES, &args);
         }
         out
     }
 
-    /// Splits 16-bit inputs into the low and high bytes that `multiply_tiles` multiplies.
-    fn split_into_bytes(&self, x: &Buffer<D>, inputs: usize, columns: usize) -> Buffer<D> {
-        let values = inputs * columns.next_multiple_of(ROW_GROUP);
-        let bytes = self.buffer(2 * values);
-        let pieces = (values >> PIECE_LOG) as u64;
+    fn split_into_bytes(&self, x: &Activations<'_, D>) -> ByteColumns<D> {
+        let count = x.columns();
+        let rows = count / x.limbs;
+        let steps = x.channels.div_ceil(STEP_INPUTS);
+        let bytes = self.buffer(2 * steps * STEP_INPUTS * count);
+        // Routes may be hidden, so they stay out of the cache of constants.
+        let sources = x.sources.map(|sources| self.upload(cast_slice(sources)));
+        let n = (steps * rows) as u64;
         let args = [
-            x.arg(),
-            Arg::U32(columns as u32),
-            Arg::U64(pieces),
+            x.values.arg(),
+            Arg::U32(x.channels as u32),
+            Arg::U32(x.rows as u32),
+            sources.as_ref().map_or(Arg::Address(0), Buffer::arg),
+            Arg::U32(rows as u32),
+            Arg::U32(x.limb_bits.into()),
+            Arg::U32(x.limbs as u32),
+            Arg::U32(n as u32),
             bytes.arg(),
         ];
-        self.launch_over("split_columns", pieces, &args);
-        bytes
+        let threads = threads_for(n);
+        self.launch_grid(
+            "split_columns",
+            n.div_ceil(threads.into()),
+            threads,
+            0,
+            &args,
+        );
+        ByteColumns {
+            bytes,
+            count,
+            narrow_count: if x.limb_bits <= 8 { count - rows } else { 0 },
+        }
     }
 }

@@ -142,14 +142,17 @@ impl<D: Device> CudaBackend<D> {
     pub(super) fn lay_out_states(&self, layers: &[&LayerState], row_log: usize) -> Column<D> {
         let gpu = self.first_member();
         let len = state_row_count(layers, row_log) << row_log;
-        let data = gpu.zeros(len);
-        let mut address = data.address();
+        let data = gpu.buffer(size_of::<M31>() * len);
+        let mut offset = 0;
         for &layer in layers {
             let pages: Vec<_> = layer.pages().iter().map(|page| gpu.page(page)).collect();
             // The layer is a single block, which no index leaves.
-            let start = gpu.upload_u64(&[address]);
+            let start = gpu.upload_u64(&[data.address() + offset as u64]);
             gpu.write_pages(&pages, 0, [start.arg(), Arg::U32(u64::BITS - 1)]);
-            address += ((size_of::<M31>() * state_row_count(&[layer], row_log)) << row_log) as u64;
+            let written = size_of::<M31>() * (layer.bytes() / size_of::<i16>());
+            let padded = (size_of::<M31>() * state_row_count(&[layer], row_log)) << row_log;
+            gpu.clear(&data.slice(offset + written, padded - written));
+            offset += padded;
         }
         let oracle = WitnessBuffers {
             columns: Vec::new(),

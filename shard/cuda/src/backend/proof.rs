@@ -2,57 +2,38 @@
 //! of GPUs. The trait documents each method. In method names, `kept` means that the weights are
 //! already on the device.
 
-use super::chip::Chip;
 use super::claim::Contraction;
+use super::final_rounds::StagedRounds;
 use super::fold::{EntryType, Matrix};
 use super::fractions::Fractions;
 use super::gkr::Layer;
 use super::launch::{Column, EXT_BYTES, Ext};
 use super::leaves::LeafRange;
 use super::range_checks::tree_bytes;
-use super::sources::RowShard;
-use super::vectors::{Halving, LinearCombination, TensorProduct, TermField, WeightedTerm};
+use super::vectors::{LinearCombination, TensorProduct, WeightedTerm};
 use super::{CudaBackend, launch};
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
-use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{Circuit, Eval, MatrixShape, log2_ceil};
 use obelysk_protocol::field::{M31, ONE, QM31, signed_ext};
+use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::VerifyError;
+use obelysk_protocol::verifier::plan::Plan;
 use obelysk_protocol::verifier::points::Points;
 use obelysk_shard::kernels::CommitKernels as _;
 use obelysk_shard::kernels::indices::IndexKernels;
 use obelysk_shard::kernels::proof::{
-    Combination, EqVector, Evals, FoldedWeights, MatrixLocation, ProofKernels, ResidentWeights,
+    EqVector, Evals, FinalRounds, FoldedWeights, MatrixLocation, ProofKernels, ResidentWeights,
     Sum, join_all_digits,
 };
+use obelysk_shard::kernels::stages::StageKernels;
 use std::borrow::Cow;
-
-impl<D: Device> CudaBackend<D> {
-    /// Halves vectors on this GPU or on its group.
-    fn halved(&self, vectors: &[&Ext<D>], halving: Halving) -> Vec<Ext<D>> {
-        match &self.group {
-            Some(group) if vectors.iter().any(|v| v.data.is_sharded()) => {
-                group.halve(vectors, halving)
-            }
-            _ => self.halve_local(vectors, halving),
-        }
-    }
-
-    fn halve_in_place(&self, vectors: &mut [&mut Ext<D>], halving: Halving) {
-        let halves = self.halved(&vectors.iter().map(|v| &**v).collect::<Vec<_>>(), halving);
-        for (v, half) in vectors.iter_mut().zip(halves) {
-            **v = half;
-        }
-    }
-}
 
 impl<D: Device> ProofKernels for CudaBackend<D> {
     type Base = Column<D>;
     type Ext = Ext<D>;
     type Fractions = Fractions<D>;
     type Layer = Layer<D>;
-    type Chip = Chip<D>;
     type Weights = Column<D>;
 
     fn column(&self, values: &[M31]) -> Column<D> {
@@ -131,20 +112,8 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
         )
     }
 
-    fn drop_low(&self, v: &Ext<D>) -> Ext<D> {
-        self.halved(&[v], Halving::DropLow).swap_remove(0)
-    }
-
-    fn drop_low_all(&self, vectors: &mut [&mut Ext<D>]) {
-        self.halve_in_place(vectors, Halving::DropLow);
-    }
-
     fn fold(&self, v: &Ext<D>, r: QM31) -> Ext<D> {
-        self.halved(&[v], Halving::Bind(r)).swap_remove(0)
-    }
-
-    fn fold_all(&self, vectors: &mut [&mut Ext<D>], r: QM31) {
-        self.halve_in_place(vectors, Halving::Bind(r));
+        self.bind_vectors(&[v], &[r]).swap_remove(0)
     }
 
     fn join_digits(&self, low: &Ext<D>, high: &Ext<D>) -> Ext<D> {
@@ -158,30 +127,6 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
         self.single_sum(Sum::Column(column, eq))[0]
     }
 
-    fn combine(&self, n: usize, terms: &[(&Column<D>, QM31)]) -> Ext<D> {
-        self.combine_all(&[Combination::new(n, terms.to_vec())])
-            .swap_remove(0)
-    }
-
-    fn combine_all(&self, combinations: &[Combination<'_, Column<D>>]) -> Vec<Ext<D>> {
-        if let Some(group) = &self.group {
-            return group.combine_columns(combinations);
-        }
-        let lens: Vec<usize> = combinations.iter().map(|c| 1 << c.log_size).collect();
-        let terms = |combination: &Combination<'_, Column<D>>| {
-            let terms = combination.terms.iter();
-            terms
-                .map(|(column, weight)| WeightedTerm::new(column.data.address(), *weight))
-                .collect()
-        };
-        self.combine_local_columns(&lens, combinations.iter().map(terms).collect())
-    }
-
-    fn linear_round(&self, eq_weights: &Ext<D>, vector: &Ext<D>) -> [QM31; 2] {
-        let [at_zero, at_one, ..] = self.single_sum(Sum::Linear(eq_weights, vector));
-        [at_zero, at_one]
-    }
-
     fn product_round(&self, factors: &[&Ext<D>]) -> Evals {
         self.single_sum(Sum::Product(factors.to_vec(), None))
     }
@@ -192,18 +137,12 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
             .map_or_else(|| self.local_sums(sums), |group| group.round_sums(sums))
     }
 
-    fn weighted_product_round(
-        &self,
-        products: &mut dyn Iterator<Item = (Vec<&Ext<D>>, QM31)>,
-    ) -> Option<Evals> {
-        self.group
-            .is_none()
-            .then(|| self.local_weighted_products(products))
+    fn stage_kernels(&self) -> Option<&dyn StageKernels<Self>> {
+        Some(self)
     }
 
-    // The GPUs of a group wait for each other's columns.
-    fn queued_tree_bytes(&self, circuit: &Circuit) -> Option<usize> {
-        self.group.is_none().then(|| tree_bytes(circuit))
+    fn whole_tree_bytes(&self, circuit: &Circuit) -> Option<usize> {
+        Some(tree_bytes(circuit))
     }
 
     fn leaves(
@@ -238,29 +177,34 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn children(&self, fractions: &Fractions<D>) -> [QM31; 4] {
-        self.root_children(fractions)
+        fractions.root_children()
     }
 
     fn gkr_start(&self, fractions: Fractions<D>, point: &[QM31], mu: QM31) -> Layer<D> {
-        Self::start_layer(fractions, point, mu, None)
-    }
-
-    fn gkr_start_from(
-        &self,
-        fractions: Fractions<D>,
-        point: &[QM31],
-        mu: QM31,
-        first_values: [QM31; 2],
-    ) -> Layer<D> {
-        Self::start_layer(fractions, point, mu, Some(first_values))
+        self.start_layer(fractions, point, mu)
     }
 
     fn gkr_round(&self, layer: &mut Layer<D>, challenge: Option<QM31>) -> [QM31; 2] {
-        self.layer_round(layer, challenge)
+        if let Some(r) = challenge {
+            self.bind_layer(layer, r);
+        }
+        layer.round()
     }
 
-    fn gkr_end(&self, layer: Layer<D>, challenge: QM31) -> [QM31; 4] {
-        self.layer_final_values(layer, challenge)
+    fn gkr_end(&self, mut layer: Layer<D>, challenge: QM31) -> [QM31; 4] {
+        self.bind_layer(&mut layer, challenge);
+        layer.final_values()
+    }
+
+    // The host adds up the sums of a group's GPUs, so it has their transcript.
+    fn tree_messages(
+        &self,
+        state: &Digest,
+        depths: &[usize],
+        layers: &mut dyn Iterator<Item = Fractions<D>>,
+    ) -> Option<Vec<QM31>> {
+        let prove = || self.prove_queued_trees(state, depths, layers);
+        self.group.is_none().then(prove)
     }
 
     fn index_kernels(&self) -> Option<&dyn IndexKernels<Self>> {
@@ -385,7 +329,7 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
             });
             address = row(row_count);
         }
-        self.combine_local(TermField::Ext, &combinations);
+        self.combine_local(&combinations);
         let vectors = vectors.into_iter().map(|v| self.shard_if_long(v));
         FoldedWeights::new(vectors.collect(), vec![tiles])
     }
@@ -445,32 +389,12 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
         )
     }
 
-    fn chip(
-        &self,
-        circuit: &Circuit,
-        log_size: usize,
-        terms: &[(QM31, Vec<Source>)],
-        columns: &[Column<D>],
-    ) -> Chip<D> {
-        let on_one_gpu = || self.new_chip(circuit, RowShard::full(log_size), terms, columns);
-        self.group_for_len(1 << log_size)
-            .map_or_else(on_one_gpu, |group| {
-                group.new_chip(circuit, log_size, terms, columns)
-            })
-    }
-
-    fn chip_round(&self, chip: &Chip<D>, eq_weights: &Ext<D>) -> Evals {
-        self.single_sum(Sum::Chip(chip, eq_weights))
-    }
-
-    fn chip_fold(&self, chip: &mut Chip<D>, r: QM31) {
-        match self.group.as_ref().filter(|_| !chip.shards.is_empty()) {
-            Some(group) => group.bind_chip(chip, r),
-            None => self.bind_chip(chip, r),
-        }
-    }
-
-    fn chip_value(&self, chip: &Chip<D>) -> QM31 {
-        self.single_sum(Sum::ChipValue(chip))[0]
+    fn final_rounds<'a>(
+        &'a self,
+        circuit: &'a Circuit,
+        plan: &'a Plan,
+        columns: &'a [Column<D>],
+    ) -> Box<dyn FinalRounds + 'a> {
+        Box::new(StagedRounds::new(self, circuit, plan, columns))
     }
 }

@@ -1,20 +1,19 @@
-//! Keeps range checks in the base field in the two lowest layers of the LogUp tree. They are about
+//! Keeps range checks in the base field in the three lowest layers of the LogUp tree. They are about
 //! two thirds of an int16 layer's lookups.
 //!
 //! Such a leaf is `1 / (c + w x)`, where `c` depends on the table, so only `x` is stored. The leaves
 //! are divided into tiles of equal length. The tiles of range checks are laid end to end for
-//! `range_checks.cu`, and the others for the general kernels. Both write the grandparents, and the
-//! result of a layer's first two rounds, to their positions in an ordinary layer.
+//! [their kernels](super::affine_layers), and the others for the general kernels. Both write the next
+//! layer, and the result of a layer's first three rounds, to their positions in an ordinary layer.
 //!
 //! The kernels work on a run of adjacent tiles: the whole layer, or a part of a streamed one.
 
 use super::CudaBackend;
-use super::fractions::{
-    Fractions, LayerOutput, LayerStorage, MAX_HOST_LOG, NumeratorField, ResidentFractions,
-};
-use super::gkr::{GridRequest, SQUARE_LOG, SUM_COUNT, SquareSum, bound_len};
-use super::launch::{Buffer, Column, EXT_BYTES, Ext, ext_arg};
-use super::leaves::{LeafRange, Leaves};
+use super::affine_layers::{AffineLayer, Features, LeafValues};
+use super::fractions::{Fractions, LayerOutput, LayerStorage, NumeratorField, ResidentFractions};
+use super::gram::{GRAM_ROUNDS, GROUP_LOG, GramPass};
+use super::launch::{Buffer, Column};
+use super::leaves::{LEAF_LEVELS, LeafRange, Leaves};
 use super::program::{Program, ProgramBuilder};
 use super::sources::RowShard;
 use super::streamed::{BYTES_PER_LEAF, LeafSource, StreamPlan};
@@ -22,21 +21,26 @@ use crate::device::{Arg, Device};
 use bytemuck::{Pod, Zeroable, cast_slice};
 use obelysk_protocol::circuit::segment::{Circuit, LeafKind, Lookup, log2_ceil};
 use obelysk_protocol::circuit::table::Table;
-use obelysk_protocol::field::{M31, QM31, ZERO, eq_vector, signed, signed_ext};
+use obelysk_protocol::field::{M31, QM31, ZERO, signed, signed_ext};
 use obelysk_protocol::verifier::product::powers;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
-/// Bytes per range check in a whole tree: 4 for its value, 16 for the layers from the grandparents
-/// up, and a margin for small buffers.
-const BYTES_PER_RANGE_CHECK: usize = 24;
+/// Bytes per range check in a whole tree: 4 for its value, 8 for the ordinary layers, 1 for a
+/// layer in which variables are bound, and a margin for small buffers.
+const BYTES_PER_RANGE_CHECK: usize = 16;
+/// The features of a fraction in each of the split layers, from the leaves up.
+const FEATURES: [Features; LEAF_LEVELS] = [Features::Leaf, Features::Pair, Features::Quad];
 /// log2 of the maximum number of tiles, which the host lists.
 const MAX_TILES_LOG: usize = 13;
-/// log2 of the shortest tile: one square of parents.
-const MIN_TILE_LOG: usize = SQUARE_LOG + 1;
-/// The kernels for the leaves and for their parents.
-const SUM_KERNELS: [&str; 2] = ["range_sums_leaves", "range_sums_parents"];
-const BIND_KERNELS: [&str; 2] = ["range_bind_leaves", "range_bind_parents"];
+/// log2 of the shortest tile: one group of the highest split layer.
+pub(super) const MIN_TILE_LOG: usize = GROUP_LOG + LEAF_LEVELS - 1;
+/// log2 of the length at which a tile fills a warp's chunk. Tiles are shorter only in a tree that
+/// would have fewer than `2^MIN_TILES_LOG` of them.
+const EFFICIENT_TILE_LOG: usize = 14;
+const MIN_TILES_LOG: usize = 7;
+/// log2 of the number of leaves in the largest tree that is not worth splitting.
+const MAX_UNSPLIT_LOG: usize = 9;
 
 /// A tile of range checks. Must match `range_checks.cu`.
 #[derive(Clone, Copy, Pod, Zeroable)]
@@ -46,19 +50,13 @@ struct RangeTile {
     table: u32,
 }
 
-/// The leaves or their parents, in a tree whose range checks are stored separately.
+/// One of the three lowest layers of a tree whose range checks are stored separately.
 pub(super) struct SplitLayer<D: Device> {
-    tree: Arc<SplitTree<D>>,
-    /// Height above the leaves: 0 or 1.
-    level: usize,
-}
-
-/// The three lowest layers of a tree.
-struct SplitTree<D: Device> {
-    run: SplitRun<D>,
-    grandparents: ResidentFractions<D>,
-    /// The layer above them, until it is handed out. It must be freed before these layers are.
-    above: Mutex<Option<ResidentFractions<D>>>,
+    pub(super) run: Arc<SplitRun<D>>,
+    /// Height above the leaves.
+    pub(super) level: usize,
+    /// The lowest ordinary layer.
+    above: ResidentFractions<D>,
 }
 
 /// All of a circuit's leaves, divided into range checks and others, and ready to be computed.
@@ -78,19 +76,18 @@ pub(super) struct SplitLeaves<D: Device> {
     weight: QM31,
 }
 
-/// The two lowest layers of some adjacent tiles.
+/// The three lowest layers of some adjacent tiles.
 pub(super) struct SplitRun<D: Device> {
     leaves: Arc<SplitLeaves<D>>,
-    first_tile: usize,
     /// The value `x` of each range check.
     values: Column<D>,
     range_tiles: Buffer<D>,
     /// The numbers that the tiles of range checks, and the other tiles, have in the run.
     range_positions: Buffer<D>,
     other_positions: Buffer<D>,
-    /// The other leaves, and their parents. A level that is not wanted is absent, and both are if
-    /// the run has only range checks.
-    others: [Option<ResidentFractions<D>>; 2],
+    /// The layers of the other leaves. A level that is not wanted is absent, and all are if the run
+    /// has only range checks.
+    others: [Option<ResidentFractions<D>>; LEAF_LEVELS],
 }
 
 impl<D: Device> SplitRun<D> {
@@ -100,24 +97,13 @@ impl<D: Device> SplitRun<D> {
     }
 }
 
-/// The inputs that all runs share when the squares of a layer are summed.
-pub(super) struct SplitSum<'a, D: Device> {
-    /// Height of the layer above the leaves: 0 or 1.
-    level: usize,
-    /// The coordinates of the variables within a tile.
-    low: &'a [QM31],
-    /// The eq weight of each tile of the whole layer.
-    tile_weights: Ext<D>,
-    forms: Ext<D>,
-    request: GridRequest,
-}
-
-/// Returns log2 of the length of a tile. No lookup fills a tile of a tree so small that the host
-/// would take over its lowest layers.
+/// Returns log2 of the length of a tile. No lookup fills a tile of a tree that is not worth splitting.
 fn tile_log(circuit: &Circuit) -> usize {
     match circuit.tree_log() {
-        log if log <= MAX_HOST_LOG + 1 => log + 1,
-        log => log.saturating_sub(MAX_TILES_LOG).max(MIN_TILE_LOG),
+        log if log <= MAX_UNSPLIT_LOG => log + 1,
+        log => (log - MIN_TILES_LOG)
+            .clamp(MIN_TILE_LOG, EFFICIENT_TILE_LOG)
+            .max(log.saturating_sub(MAX_TILES_LOG)),
     }
 }
 
@@ -164,42 +150,26 @@ impl<D: Device> SplitLeaves<D> {
         }
         forms
     }
-
-    /// Returns each table's `NodeForm`: `n0 d1 + n1 d0 + mu d0 d1 - mu`. The kernel adds nothing to
-    /// the total weight, so its squares count as padding, and get that `mu` back.
-    fn node_forms(&self, level: usize, mu: QM31) -> Vec<QM31> {
-        let len = (1 << level) + 1;
-        let mut forms = Vec::new();
-        for fraction in self.fraction_forms(level).chunks_exact(2 * len) {
-            let (n, d) = fraction.split_at(len);
-            let first = forms.len();
-            for k in 0..len {
-                forms.extend((0..=k).map(|j| n[j] * d[k] + (n[k] + mu * d[k]) * d[j]));
-            }
-            forms[first] -= mu;
-        }
-        forms
-    }
 }
 
 impl<D: Device> SplitLayer<D> {
+    pub(super) fn stored_len(&self) -> usize {
+        self.run.leaves.stored_len().div_ceil(1 << self.level)
+    }
+
+    pub(super) fn log_size(&self) -> usize {
+        self.run.leaves.log_size - self.level
+    }
+
     /// Returns the layer above, which has been computed already.
     pub(super) fn parent(&self) -> Fractions<D> {
-        if self.level > 0 {
-            let layer = self.tree.grandparents.clone();
-            let mut above = self
-                .tree
-                .above
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
-            return match above.take() {
-                Some(above) => layer.with_parent(above).into(),
-                None => layer.into(),
-            };
+        if self.level + 1 == LEAF_LEVELS {
+            return self.above.clone().into();
         }
         Fractions(LayerStorage::Split(Self {
-            tree: self.tree.clone(),
-            level: 1,
+            run: self.run.clone(),
+            level: self.level + 1,
+            above: self.above.clone(),
         }))
     }
 }
@@ -231,18 +201,17 @@ impl<D: Device> CudaBackend<D> {
         }
         let leaves = prepare(tile_log);
         let len = leaves.stored_len();
-        let grandparents =
-            self.empty_fractions(NumeratorField::Ext, len.div_ceil(4), leaves.log_size - 2);
-        let run = self.compute_run(&leaves, &(0..len), 0..2, grandparents.output(0));
-        let tree = SplitTree {
-            run,
-            // In a span that starts early, this gives the GPU more to do while the host is busy.
-            above: Mutex::new(Some(self.resident_parent_layer(&grandparents))),
-            grandparents,
-        };
+        let above_len = len.div_ceil(1 << LEAF_LEVELS);
+        let above = self.empty_fractions(
+            NumeratorField::Ext,
+            above_len,
+            leaves.log_size - LEAF_LEVELS,
+        );
+        let run = self.compute_run(&leaves, &(0..len), 0..LEAF_LEVELS, above.output(0));
         Some(Fractions(LayerStorage::Split(SplitLayer {
-            tree: Arc::new(tree),
+            run: Arc::new(run),
             level: 0,
+            above,
         })))
     }
 
@@ -295,14 +264,14 @@ impl<D: Device> CudaBackend<D> {
         })
     }
 
-    /// Computes these `levels` of the leaves in `range`, which starts a tile, and writes their
-    /// grandparents to `grandparents`.
+    /// Computes these `levels` of the leaves in `range`, which starts a tile, and writes the
+    /// lowest ordinary layer to `above`.
     pub(super) fn compute_run(
         &self,
         leaves: &Arc<SplitLeaves<D>>,
         range: &Range<usize>,
         levels: Range<usize>,
-        grandparents: LayerOutput,
+        above: LayerOutput,
     ) -> SplitRun<D> {
         let tile_log = leaves.tile_log;
         let first_tile = range.start >> tile_log;
@@ -319,7 +288,6 @@ impl<D: Device> CudaBackend<D> {
         let len = range_tiles.len() << tile_log;
         let mut run = SplitRun {
             leaves: leaves.clone(),
-            first_tile,
             values: Column {
                 data: self.buffer(size_of::<M31>() * len),
                 len,
@@ -330,149 +298,82 @@ impl<D: Device> CudaBackend<D> {
             ),
             range_positions: upload(&leaves.range_positions[range_tiles.clone()]),
             other_positions: upload(&leaves.other_positions[other_tiles.clone()]),
-            others: [None, None],
+            others: Default::default(),
         };
         if !other_tiles.is_empty() {
             let end = leaves.others.stored_len.min(other_tiles.end << tile_log);
             let others = other_tiles.start << tile_log..end;
             for level in levels {
-                let field = [NumeratorField::Base, NumeratorField::Ext][level];
+                let field = NumeratorField::at_level(level);
                 let stored = others.len().div_ceil(1 << level);
                 run.others[level] = Some(self.empty_fractions(field, stored, log2_ceil(stored)));
             }
-            let [own, parents] = (run.others.each_ref())
+            let [own, parents, grandparents] = (run.others.each_ref())
                 .map(|layer| layer.as_ref().map_or(LayerOutput::NONE, |l| l.output(0)));
-            let grandparents = grandparents.in_tiles(&run.other_positions, tile_log - 2);
-            self.launch_leaves(&leaves.others, &others, [own, parents, grandparents]);
+            let above = above.in_tiles(&run.other_positions, tile_log - LEAF_LEVELS);
+            self.launch_leaves(&leaves.others, &others, [own, parents, grandparents, above]);
         }
         if len > 0 {
             let forms = self.upload_ext(&leaves.fraction_forms(2));
-            let output = grandparents.in_tiles(&run.range_positions, tile_log - 2);
+            let output = above.in_tiles(&run.range_positions, tile_log - LEAF_LEVELS);
             let [expressions @ .., _block_count] = leaves.range_checks.args();
             let own = [
                 run.range_tiles.arg(),
                 forms.arg(),
                 Arg::U64((range_tiles.start << tile_log) as u64),
-                Arg::U64(len as u64 / 4),
+                Arg::U64(len as u64 >> LEAF_LEVELS),
                 run.values.data.arg(),
             ];
             let args = [&expressions[..], &own, &output.args(), &output.tiles].concat();
-            self.launch_over_quads("range_leaves", len, &args);
+            self.launch_for_each("range_leaves", len >> LEAF_LEVELS, &args);
         }
         run
     }
 
-    /// Prepares the sum of the squares at a `level`, whose variables have the coordinates `point`.
-    pub(super) fn split_sum<'a>(
-        &self,
-        leaves: &SplitLeaves<D>,
-        level: usize,
-        point: &'a [QM31],
-        request: GridRequest,
-    ) -> SplitSum<'a, D> {
-        let (low, high) = point.split_at(leaves.tile_log - level - SQUARE_LOG);
-        SplitSum {
-            level,
-            low,
-            tile_weights: self.local_eq(high),
-            forms: self.upload_vector(&leaves.node_forms(level, request.mu)),
-            request,
+    /// Returns the range checks of a run's `level`, if it has any.
+    fn range_layer(&self, run: &SplitRun<D>, level: usize) -> Option<AffineLayer<D>> {
+        let forms = run.leaves.fraction_forms(level);
+        let forms = forms.chunks_exact(forms.len() / run.leaves.constants.len());
+        let for_both_children: Vec<_> = forms.flat_map(|form| form.repeat(2)).collect();
+        (run.values.len > 0).then(|| AffineLayer {
+            features: FEATURES[level],
+            leaves: LeafValues::Tiles {
+                values: run.values.data.clone(),
+                tiles: run.range_tiles.clone(),
+            },
+            forms: self.upload_vector(&for_both_children),
+            tile_log: run.leaves.tile_log - level,
+            stored_len: run.values.len >> level,
+            log_size: run.leaves.log_size - level,
+        })
+    }
+
+    /// Like [`Self::launch_gram`], for a run's `level`.
+    pub(super) fn launch_run_gram(&self, run: &SplitRun<D>, level: usize, pass: GramPass) {
+        if let Some(others) = &run.others[level] {
+            let pass = pass.in_tiles(run.other_positions.arg(), run.leaves.tile_log - level);
+            self.launch_resident_gram(others, pass);
+        }
+        if let Some(layer) = self.range_layer(run, level) {
+            self.launch_affine_gram(&layer, Some(&run.range_positions), pass);
         }
     }
 
-    /// Sums the squares of a layer, whose variables have the coordinates `point`.
-    pub(super) fn sum_split_squares(
-        &self,
-        layer: &SplitLayer<D>,
-        point: &[QM31],
-        request: GridRequest,
-    ) -> [QM31; SUM_COUNT] {
-        let run = &layer.tree.run;
-        let sum = self.split_sum(&run.leaves, layer.level, point, request);
-        self.launch_and_read(|totals| self.launch_run_sums(run, &sum, totals))
-    }
-
-    /// Adds the sums of a run's squares to `totals`.
-    pub(super) fn launch_run_sums(&self, run: &SplitRun<D>, sum: &SplitSum<'_, D>, totals: Arg) {
-        let tile_log = run.leaves.tile_log;
-        let low_log = sum.low.len();
-        let tile_weights = sum.tile_weights.data.arg_at(EXT_BYTES * run.first_tile);
-        let others = run.others[sum.level].as_ref();
-        let other_count = others.map_or(0, |o| o.stored_len.div_ceil(1 << (tile_log - sum.level)));
-        let table = self.select_weights(tile_weights, &run.other_positions, other_count);
-        let weights = &self.eq_weights(sum.low, table);
-        if let Some(others) = others {
-            let other_sum = SquareSum {
-                weights,
-                low_log,
-                request: sum.request,
-            };
-            self.launch_square_sums(others, 0, &other_sum, totals);
-        }
-        if run.values.len == 0 {
-            return;
-        }
-        let entries = sum.forms.len / run.leaves.constants.len();
-        let n = entries * (run.values.len >> tile_log);
-        let weighted_forms = self.buffer(EXT_BYTES * n);
-        let args = [
-            run.range_tiles.arg(),
-            run.range_positions.arg(),
-            tile_weights,
-            sum.forms.data.arg(),
-            Arg::U32(entries as u32),
-            Arg::U32(n as u32),
-            weighted_forms.arg(),
-        ];
-        self.launch_over("range_weights", n as u64, &args);
-        let squares = (run.values.len >> (sum.level + SQUARE_LOG)) as u64;
-        let args = [
-            run.values.data.arg(),
-            Arg::U64(squares),
-            weights.factors.arg(),
-            weighted_forms.arg(),
-            Arg::U32(low_log as u32),
-            Arg::U32(sum.request.skipped),
-            totals,
-        ];
-        self.launch_over_squares(SUM_KERNELS[sum.level], squares, low_log, &args);
-    }
-
-    /// Returns the ordinary layer that remains when two variables are bound.
-    pub(super) fn bind_split(&self, layer: &SplitLayer<D>, challenges: [QM31; 2]) -> Fractions<D> {
-        let SplitLayer { tree, level } = layer;
-        let bound = self.empty_fractions(
-            NumeratorField::Ext,
-            bound_len(tree.run.leaves.stored_len().div_ceil(1 << level)),
-            tree.grandparents.log_size - level,
-        );
-        self.launch_run_binding(&tree.run, *level, challenges, bound.output(0));
-        bound.into()
-    }
-
-    /// Writes the fractions that remain of a run's `level` when two variables are bound.
+    /// Writes the fractions that remain of a run's `level` when three variables are bound.
     pub(super) fn launch_run_binding(
         &self,
         run: &SplitRun<D>,
         level: usize,
-        challenges: [QM31; 2],
+        corners: &Buffer<D>,
         output: LayerOutput,
     ) {
-        let tile_log = run.leaves.tile_log - level - 2;
         if let Some(others) = &run.others[level] {
+            let tile_log = run.leaves.tile_log - level - GRAM_ROUNDS;
             let output = output.in_tiles(&run.other_positions, tile_log);
-            self.launch_binding(others, challenges, output);
+            self.launch_binding(others, corners, output);
         }
-        let n = bound_len(run.values.len >> level) as u64;
-        if n == 0 {
-            return;
+        if let Some(layer) = self.range_layer(run, level) {
+            self.launch_affine_binding(&layer, Some(&run.range_positions), corners, output);
         }
-        let forms = self.upload_ext(&run.leaves.fraction_forms(level));
-        let output = output.in_tiles(&run.range_positions, tile_log);
-        let mut args = vec![run.values.data.arg(), run.range_tiles.arg(), forms.arg()];
-        args.extend(eq_vector(&challenges).into_iter().map(ext_arg));
-        args.extend([Arg::U64(n), output.num, output.den]);
-        args.extend(output.tiles);
-        self.launch_over(BIND_KERNELS[level], n, &args);
     }
 }

@@ -52,8 +52,6 @@ pub(super) struct SourceList<'a, D: Device> {
     pub(super) accesses: Vec<SourceAccess>,
     /// The buffer that each source points into.
     pub(super) buffers: Vec<Buffer<D>>,
-    /// Sorted indices of the sources of which this GPU holds only its own rows.
-    pub(super) sharded: Vec<usize>,
 }
 
 impl<'a, D: Device> SourceList<'a, D> {
@@ -70,7 +68,6 @@ impl<'a, D: Device> SourceList<'a, D> {
             public_indices: BTreeMap::new(),
             accesses: Vec::new(),
             buffers: Vec::new(),
-            sharded: Vec::new(),
         }
     }
 
@@ -89,17 +86,8 @@ impl<'a, D: Device> SourceList<'a, D> {
                 .prepare_source(self.circuit, source, self.columns, rows);
             self.accesses.push(prepared.access);
             self.buffers.push(prepared.buffer);
-            self.sharded.extend(is_sharded.then_some(index as usize));
         }
         index
-    }
-
-    /// Adds a column that is not part of the circuit, and returns its index.
-    pub(super) fn push_column(&mut self, column: Buffer<D>) -> u32 {
-        self.accesses
-            .push(cyclic_access(column.address(), column.len() / 4));
-        self.buffers.push(column);
-        self.accesses.len() as u32 - 1
     }
 }
 
@@ -119,8 +107,6 @@ fn bit_mask(bits: usize) -> u32 {
 /// The bits of a row number that select one of a source's values.
 #[derive(Clone, Copy)]
 struct SourceIndex {
-    /// The number of values, including padding.
-    len: usize,
     /// The number of lowest bits of the row that form the low part of the index.
     low_bits: usize,
     /// The bit of the row at which the high part of the index starts.
@@ -161,7 +147,6 @@ impl<D: Device> CudaBackend<D> {
                 self.indexed_source(
                     &param.values,
                     SourceIndex {
-                        len: 1 << param.log_size,
                         low_bits: 0,
                         shift: circuit.token_log,
                         high_bits: param.log_size,
@@ -173,48 +158,27 @@ impl<D: Device> CudaBackend<D> {
                     values,
                     skip,
                     log_channels,
-                } => {
-                    let len = 1 << (circuit.token_log + log_channels);
-                    self.indexed_source(
-                        values,
-                        SourceIndex {
-                            len,
-                            low_bits: circuit.token_log,
-                            shift: circuit.token_log + skip,
-                            high_bits: *log_channels,
-                        },
-                    )
-                }
-                // Its values depend on both the token and the channel, so a kernel expands them
-                // from one threshold per token, which saves their upload.
+                } => self.indexed_source(
+                    values,
+                    SourceIndex {
+                        low_bits: circuit.token_log,
+                        shift: circuit.token_log + skip,
+                        high_bits: *log_channels,
+                    },
+                ),
+                // This is a mask whose keys are the channels. Expanding it saves its upload.
                 PublicColumn::Below {
                     thresholds,
                     log_channels,
                 } => {
-                    let len = 1usize << (circuit.token_log + log_channels);
-                    let mut limits = thresholds.to_vec();
-                    limits.resize(1 << circuit.token_log, 0);
-                    let limits = self.constant(bytemuck::cast_slice(&limits));
-                    let out = self.buffer(4 * len);
-                    let args = [
-                        limits.arg(),
-                        Arg::U32(circuit.token_log as u32),
-                        Arg::U64(len as u64),
-                        out.arg(),
-                    ];
-                    self.launch_over("below_column", len as u64, &args);
-                    PreparedSource {
-                        access: cyclic_access(out.address(), len),
-                        buffer: out,
-                    }
+                    let ranges: Vec<_> = thresholds.iter().map(|&end| (0, end)).collect();
+                    self.mask_source(circuit.token_log, 0, &ranges, 1 << log_channels)
                 }
                 PublicColumn::Keys { visible, heads_log } => {
                     self.attention_mask(circuit.token_log, *heads_log, visible)
                 }
                 PublicColumn::Noise(noise) => {
-                    let len = 1 << (circuit.token_log + noise.log_channels);
                     let index = SourceIndex {
-                        len,
                         low_bits: circuit.token_log,
                         shift: circuit.token_log,
                         high_bits: noise.log_channels,
@@ -235,7 +199,19 @@ impl<D: Device> CudaBackend<D> {
         heads_log: usize,
         visible: &[(u32, u32)],
     ) -> PreparedSource<D> {
-        let len = visible.len().max(1 << token_log) << (token_log + heads_log);
+        let keys = visible.len().max(1 << token_log);
+        self.mask_source(token_log, heads_log, visible, keys)
+    }
+
+    /// Like [`Self::attention_mask`], with any number of keys.
+    fn mask_source(
+        &self,
+        token_log: usize,
+        heads_log: usize,
+        visible: &[(u32, u32)],
+        keys: usize,
+    ) -> PreparedSource<D> {
+        let len = keys << (token_log + heads_log);
         let mut range_bounds: Vec<u32> = visible
             .iter()
             .flat_map(|&(first, end)| [first, end])
@@ -263,12 +239,7 @@ impl<D: Device> CudaBackend<D> {
 
     /// Uploads `values`, padded with zeros, as a source that rows read through `index`.
     fn indexed_source(&self, values: &[i32], index: SourceIndex) -> PreparedSource<D> {
-        let SourceIndex {
-            len,
-            low_bits: low,
-            shift,
-            high_bits: high,
-        } = index;
+        let len = 1 << (index.low_bits + index.high_bits);
         let mut padded: Vec<M31> = values
             .iter()
             .take(len)
@@ -276,85 +247,17 @@ impl<D: Device> CudaBackend<D> {
             .collect();
         padded.resize(len, signed(0));
         let data = self.constant(bytemuck::cast_slice(&padded));
-        let shift = shift as u32;
-        let place = low as u32;
         let access = SourceAccess {
             data: data.address(),
-            low_mask: bit_mask(low),
-            shift,
-            high_mask: bit_mask(high),
-            place,
+            low_mask: bit_mask(index.low_bits),
+            shift: index.shift as u32,
+            high_mask: bit_mask(index.high_bits),
+            place: index.low_bits as u32,
             ..SourceAccess::default()
         };
         PreparedSource {
             access,
             buffer: data,
-        }
-    }
-}
-
-impl SourceAccess {
-    /// Updates the indexing after the row's lowest bit is bound. Returns whether the column depends
-    /// on that bit and so must be bound too.
-    pub(super) fn bind_lowest_bit(&mut self) -> bool {
-        if self.low_mask == 0 && self.high_mask != 0 && self.shift == 0 {
-            self.low_mask = self.high_mask;
-            self.high_mask = 0;
-        }
-        self.shift = self.shift.saturating_sub(1);
-        if self.low_mask == 0 {
-            return false;
-        }
-        self.low_mask >>= 1;
-        self.place = self.place.saturating_sub(1);
-        true
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn element_index(access: &SourceAccess, i: u32) -> u32 {
-        (i & access.low_mask) | ((i >> access.shift & access.high_mask) << access.place)
-    }
-
-    /// Binding the lowest row bit binds the column's lowest bit if the column depends on that bit,
-    /// and leaves the column unchanged otherwise.
-    #[test]
-    fn index_after_binding_a_bit_matches_the_original_row_pair() {
-        for (low, skip, high) in [
-            (3, 0, 0),
-            (0, 2, 2),
-            (2, 0, 3),
-            (2, 2, 1),
-            (0, 0, 2),
-            (0, 0, 0),
-        ] {
-            let mut access = SourceAccess {
-                low_mask: bit_mask(low),
-                shift: (low + skip) as u32,
-                high_mask: bit_mask(high),
-                place: low as u32,
-                ..SourceAccess::default()
-            };
-            for _ in 0..7 {
-                let before = access;
-                let is_bound = access.bind_lowest_bit();
-                for row in 0..128 {
-                    let pair = [
-                        element_index(&before, 2 * row),
-                        element_index(&before, 2 * row + 1),
-                    ];
-                    let new_index = element_index(&access, row);
-                    let expected = if is_bound {
-                        [2 * new_index, 2 * new_index + 1]
-                    } else {
-                        [new_index, new_index]
-                    };
-                    assert_eq!(pair, expected, "{before:?} row {row}");
-                }
-            }
         }
     }
 }

@@ -10,12 +10,12 @@ use super::CudaBackend;
 use super::fractions::{
     Fractions, LayerOutput, LayerStorage, NumeratorField, ResidentFractions, abort_misplaced,
 };
-use super::gkr::{GridRequest, SQUARE_LOG, SUM_COUNT, SquareSum, bound_len};
-use super::launch::EXT_BYTES;
-use super::leaves::Leaves;
-use super::range_checks::{SplitLeaves, SplitRun};
-use crate::device::{Arg, Device};
-use obelysk_protocol::field::{QM31, ZERO};
+use super::gram::{GRAM_ROUNDS, GROUP_LOG, GramPass, bound_len};
+use super::launch::{Buffer, EXT_BYTES};
+use super::leaves::{LEAF_LEVELS, Leaves};
+use super::range_checks::{MIN_TILE_LOG, SplitLeaves, SplitRun};
+use crate::device::Device;
+use obelysk_protocol::field::ONE;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,9 +25,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 pub(crate) const BYTES_PER_LEAF: usize = 56;
 /// Bytes per fraction of an extension field layer, including all layers above it.
 const BYTES_PER_FRACTION: usize = 4 * EXT_BYTES;
-/// Bytes per fraction of a layer in which variables are bound, including the quarter as large layer
-/// that the next binding makes.
-const BYTES_PER_BOUND_FRACTION: usize = 2 * EXT_BYTES * 5 / 4;
+/// Bytes per fraction of a layer in which variables are bound, including the layer that the next
+/// binding makes, which is an eighth as large.
+const BYTES_PER_BOUND_FRACTION: usize = 2 * EXT_BYTES * 9 / 8;
 /// Working memory per leaf while a tile is processed, in bytes.
 const WORKING_BYTES_PER_LEAF: usize = 64;
 /// One tile may use at most the memory budget divided by this number.
@@ -35,13 +35,13 @@ const TILE_BUDGET_DIVISOR: usize = 8;
 /// The memory budget divided by this number stays free, for small buffers and for generation.
 const MARGIN_DIVISOR: usize = 16;
 /// Minimum and maximum log2 of the number of leaves per tile. A tile of the maximum size gives
-/// each multiprocessor of a large GPU about 500 threads of the kernel that sums it.
-const TILE_LOGS: (usize, usize) = (5, 25);
+/// each multiprocessor of a large GPU about 60 warps of the kernel that sums it.
+const TILE_LOGS: (usize, usize) = (MIN_TILE_LOG, 25);
 
 /// The programs from which leaves are computed.
 pub(super) enum LeafSource<D: Device> {
     General(Box<Leaves<D>>),
-    /// The range checks of the two lowest layers stay in the base field.
+    /// The range checks of the three lowest layers stay in the base field.
     Split(Arc<SplitLeaves<D>>),
 }
 
@@ -88,7 +88,7 @@ impl StreamPlan {
     }
 
     /// Returns the layer of leaves. It is streamed at most until every `2^span_log` of them are
-    /// reduced to less than a square.
+    /// reduced to less than a group.
     pub(super) fn stream<D: Device>(self, leaves: LeafSource<D>, span_log: usize) -> Fractions<D> {
         let Self { tile_log, budget } = self;
         tracing::info!(
@@ -100,7 +100,7 @@ impl StreamPlan {
         Fractions(LayerStorage::Streamed(StreamedLayer {
             leaves: Arc::new(leaves),
             level: 0,
-            challenges: Vec::new(),
+            bindings: Vec::new(),
             tile_log,
             span_log: span_log.min(tile_log),
             budget,
@@ -109,14 +109,14 @@ impl StreamPlan {
     }
 }
 
-/// A layer that is recomputed whenever it is read. Each tile holds at least one square of its
+/// A layer that is recomputed whenever it is read. Each tile holds at least one group of its
 /// sumcheck.
 pub(super) struct StreamedLayer<D: Device> {
     leaves: Arc<LeafSource<D>>,
     /// Height of this layer above the leaves.
     level: usize,
-    /// The challenges to which the layer's sumcheck has bound variables, in pairs.
-    challenges: Vec<[QM31; 2]>,
+    /// The corners of each binding of three variables in the layer's sumcheck.
+    bindings: Vec<Buffer<D>>,
     /// log2 of the number of leaves per tile.
     tile_log: usize,
     /// log2 of the span of adjacent leaves within which the layer must become resident. The span is
@@ -129,20 +129,15 @@ pub(super) struct StreamedLayer<D: Device> {
 }
 
 impl<D: Device> StreamedLayer<D> {
-    /// Returns the layer at another height, or with other challenges.
-    fn derived(&self, level: usize, challenges: Vec<[QM31; 2]>) -> Self {
+    /// Returns the layer at another height, or with other bindings.
+    fn derived(&self, level: usize, bindings: Vec<Buffer<D>>) -> Self {
         Self {
             leaves: self.leaves.clone(),
             level,
-            challenges,
+            bindings,
             summed_tiles: Mutex::default(),
             ..*self
         }
-    }
-
-    /// Returns the layer in which two more variables are bound.
-    fn bound(&self, challenges: [QM31; 2]) -> Self {
-        self.derived(self.level, [&self.challenges[..], &[challenges]].concat())
     }
 
     fn summed_tiles(&self) -> MutexGuard<'_, BTreeMap<usize, Tile<D>>> {
@@ -151,8 +146,8 @@ impl<D: Device> StreamedLayer<D> {
 
     /// Calls `sum` for each tile, and retains those of its results that fit beside the bound layer.
     fn sum_tiles(&self, sum: impl Fn(usize) -> Tile<D>) {
-        // The size of the bound layer does not depend on its challenges.
-        let bound_bytes = self.bound([ZERO; 2]).stored_bytes();
+        let bound_bytes =
+            BYTES_PER_BOUND_FRACTION * bound_len(self.stored_len(self.leaves.stored_len()));
         let mut spare_bytes = self.budget.saturating_sub(bound_bytes);
         for index in self.tiles() {
             let tile = sum(index);
@@ -169,7 +164,7 @@ impl<D: Device> StreamedLayer<D> {
 
     /// Returns the memory that the layer takes once it is stored, with those that are made from it.
     fn stored_bytes(&self) -> usize {
-        let bytes_per_fraction = if self.challenges.is_empty() {
+        let bytes_per_fraction = if self.bindings.is_empty() {
             BYTES_PER_FRACTION
         } else {
             BYTES_PER_BOUND_FRACTION
@@ -180,33 +175,26 @@ impl<D: Device> StreamedLayer<D> {
     /// Returns whether a layer above the leaves fits in memory, or cannot be streamed any longer.
     fn is_due_to_be_stored(&self) -> bool {
         let fits = self.stored_bytes() <= self.budget && self.split_leaves().is_none();
-        fits || self.span_log < self.reduction_log() + SQUARE_LOG
+        fits || self.span_log < self.reduction_log() + GROUP_LOG
     }
 
     /// Returns the leaves if this layer's range checks stay in the base field.
     fn split_leaves(&self) -> Option<&Arc<SplitLeaves<D>>> {
         match &*self.leaves {
-            LeafSource::Split(leaves) if self.reduction_log() < 2 => Some(leaves),
+            LeafSource::Split(leaves) if self.reduction_log() < LEAF_LEVELS => Some(leaves),
             _ => None,
         }
     }
 
     /// Returns log2 of the number of leaves for each fraction.
     const fn reduction_log(&self) -> usize {
-        self.level + 2 * self.challenges.len()
+        self.level + GRAM_ROUNDS * self.bindings.len()
     }
 
     /// Returns the number of stored fractions that come from this many leaves.
     fn stored_len(&self, leaves: usize) -> usize {
         let unbound = leaves.div_ceil(1 << self.level);
-        self.challenges
-            .iter()
-            .fold(unbound, |len, _| bound_len(len))
-    }
-
-    /// Returns log2 of the number of tiles, including those that hold only padding.
-    pub(super) fn tiles_log(&self) -> usize {
-        self.leaves.log_size() - self.tile_log
+        self.bindings.iter().fold(unbound, |len, _| bound_len(len))
     }
 
     fn tiles(&self) -> Range<usize> {
@@ -239,74 +227,61 @@ impl<D: Device> CudaBackend<D> {
 
     /// Computes a layer's fractions for one tile of leaves. The layer must not be split.
     fn compute_tile(&self, layer: &StreamedLayer<D>, tile: usize) -> ResidentFractions<D> {
-        let field = match layer.reduction_log() {
-            0 => NumeratorField::Base,
-            _ => NumeratorField::Ext,
-        };
+        let field = NumeratorField::at_level(layer.reduction_log());
         let stored = layer.stored_len(layer.leaves_of(tile).len());
         let fractions = self.empty_fractions(field, stored, layer.tile_log - layer.reduction_log());
         self.write_tile(layer, tile, fractions.output(0));
         fractions
     }
 
-    /// Returns fractions that begin with the layer's first two.
-    pub(super) fn first_pair(&self, layer: &StreamedLayer<D>) -> ResidentFractions<D> {
-        match layer.split_leaves() {
-            // Binding both variables to zero selects the first pair of every square.
-            Some(_) => self.compute_tile(&layer.bound([ZERO; 2]), 0),
-            None => self.compute_tile(layer, 0),
-        }
-    }
-
-    /// Like [`Self::compute_tile`], for a layer that is split.
-    fn compute_split_tile(
-        &self,
-        layer: &StreamedLayer<D>,
-        leaves: &Arc<SplitLeaves<D>>,
-        tile: usize,
-    ) -> SplitRun<D> {
+    /// Like [`Self::compute_tile`], also for a layer that is split.
+    fn read_tile(&self, layer: &StreamedLayer<D>, tile: usize) -> Tile<D> {
+        let Some(leaves) = layer.split_leaves() else {
+            return Tile::General(self.compute_tile(layer, tile));
+        };
         let levels = layer.level..layer.level + 1;
-        self.compute_run(leaves, &layer.leaves_of(tile), levels, LayerOutput::NONE)
+        let run = self.compute_run(leaves, &layer.leaves_of(tile), levels, LayerOutput::NONE);
+        Tile::Split(Box::new(run))
     }
 
     /// Writes a layer's fractions for one tile of leaves to `output`.
     fn write_tile(&self, layer: &StreamedLayer<D>, tile: usize, output: LayerOutput) {
-        if let Some((&last, earlier)) = layer.challenges.split_last() {
+        if let Some((last, earlier)) = layer.bindings.split_last() {
             let unbound = layer.derived(layer.level, earlier.to_vec());
             return self.bind_tile(&unbound, tile, last, output);
         }
         let below = |level| self.compute_tile(&layer.derived(level, Vec::new()), tile);
         match (&*layer.leaves, layer.level) {
-            (LeafSource::General(leaves), level @ 0..=2) => {
-                let mut outputs = [LayerOutput::NONE; 3];
+            (LeafSource::General(leaves), level @ 0..=LEAF_LEVELS) => {
+                let mut outputs = [LayerOutput::NONE; LEAF_LEVELS + 1];
                 outputs[level] = output;
                 self.launch_leaves(leaves, &layer.leaves_of(tile), outputs);
             }
-            (LeafSource::Split(_), 0 | 1) => abort_misplaced("writing a tile"),
-            (LeafSource::Split(leaves), 2) => {
+            (LeafSource::Split(_), 0..LEAF_LEVELS) => abort_misplaced("writing a tile"),
+            (LeafSource::Split(leaves), LEAF_LEVELS) => {
                 self.compute_run(leaves, &layer.leaves_of(tile), 0..0, output);
             }
-            (_, 3) => self.launch_layers(&below(2), [output, LayerOutput::NONE]),
-            (_, level) => self.launch_layers(&below(level - 2), [LayerOutput::NONE, output]),
+            (_, level) if level == LEAF_LEVELS + 1 => {
+                self.launch_layers(&below(LEAF_LEVELS), [output, LayerOutput::NONE], [ONE; 2])
+            }
+            (_, level) => {
+                self.launch_layers(&below(level - 2), [LayerOutput::NONE, output], [ONE; 2])
+            }
         }
     }
 
-    /// Writes the fractions that remain of one tile when two variables are bound.
+    /// Writes the fractions that remain of one tile when three variables are bound.
     fn bind_tile(
         &self,
         layer: &StreamedLayer<D>,
         tile: usize,
-        challenges: [QM31; 2],
+        corners: &Buffer<D>,
         output: LayerOutput,
     ) {
         let summed = layer.summed_tiles().remove(&tile);
-        let compute = || match layer.split_leaves() {
-            Some(leaves) => Tile::Split(Box::new(self.compute_split_tile(layer, leaves, tile))),
-            None => Tile::General(self.compute_tile(layer, tile)),
-        };
-        match summed.unwrap_or_else(compute) {
-            Tile::General(fractions) => self.launch_binding(&fractions, challenges, output),
-            Tile::Split(run) => self.launch_run_binding(&run, layer.level, challenges, output),
+        match summed.unwrap_or_else(|| self.read_tile(layer, tile)) {
+            Tile::General(fractions) => self.launch_binding(&fractions, corners, output),
+            Tile::Split(run) => self.launch_run_binding(&run, layer.level, corners, output),
         }
     }
 
@@ -319,14 +294,15 @@ impl<D: Device> CudaBackend<D> {
         })
     }
 
-    /// Binds two variables. The layer becomes resident if it then fits in memory.
+    /// Binds three variables. The layer becomes resident if it then fits in memory.
     pub(super) fn bind_streamed(
         &self,
         layer: &StreamedLayer<D>,
-        challenges: [QM31; 2],
+        corners: &Buffer<D>,
     ) -> Fractions<D> {
-        self.store_or_stream(layer.bound(challenges), |_, tile, output| {
-            self.bind_tile(layer, tile, challenges, output);
+        let bindings = [&layer.bindings, std::slice::from_ref(corners)].concat();
+        self.store_or_stream(layer.derived(layer.level, bindings), |_, tile, output| {
+            self.bind_tile(layer, tile, corners, output);
         })
     }
 
@@ -348,36 +324,16 @@ impl<D: Device> CudaBackend<D> {
         resident.into()
     }
 
-    /// Adds the sums of the squares of all tiles to `totals`. The layer must not be split.
-    pub(super) fn launch_streamed_sums(
-        &self,
-        layer: &StreamedLayer<D>,
-        sum: &SquareSum<'_, D>,
-        totals: Arg,
-    ) {
-        layer.sum_tiles(|tile| {
-            let first_square = layer.first_fraction(tile) >> SQUARE_LOG;
-            let fractions = self.compute_tile(layer, tile);
-            self.launch_square_sums(&fractions, first_square, sum, totals);
-            Tile::General(fractions)
+    /// Like [`Self::launch_gram`].
+    pub(super) fn launch_streamed_gram(&self, layer: &StreamedLayer<D>, pass: GramPass) {
+        layer.sum_tiles(|index| {
+            let pass = pass.in_part(index, layer.tile_log - layer.reduction_log());
+            let tile = self.read_tile(layer, index);
+            match &tile {
+                Tile::General(fractions) => self.launch_resident_gram(fractions, pass),
+                Tile::Split(run) => self.launch_run_gram(run, layer.level, pass),
+            }
+            tile
         });
-    }
-
-    /// Sums the squares of a layer if it is split. Its variables have the coordinates `point`.
-    pub(super) fn sum_streamed_runs(
-        &self,
-        layer: &StreamedLayer<D>,
-        point: &[QM31],
-        request: GridRequest,
-    ) -> Option<[QM31; SUM_COUNT]> {
-        let leaves = layer.split_leaves()?;
-        let sum = self.split_sum(leaves, layer.level, point, request);
-        Some(self.launch_and_read(|totals| {
-            layer.sum_tiles(|tile| {
-                let run = self.compute_split_tile(layer, leaves, tile);
-                self.launch_run_sums(&run, &sum, totals);
-                Tile::Split(Box::new(run))
-            });
-        }))
     }
 }

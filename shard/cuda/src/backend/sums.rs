@@ -3,9 +3,8 @@
 //! waits for the device only once.
 
 use super::CudaBackend;
-use super::chip::ChipSum;
 use super::jobs::Jobs;
-use super::launch::{Buffer, Ext, coordinates};
+use super::launch::{Buffer, Ext};
 use super::vectors::{BASE_PRODUCT_COST, EXT_PRODUCT_COST};
 use crate::device::{Arg, Device};
 use bytemuck::{Pod, Zeroable, cast_slice_mut};
@@ -26,8 +25,7 @@ const FACTOR_COST: usize = 3 * EXT_PRODUCT_COST;
 enum SumKind {
     First = 0,
     Column = 1,
-    Linear = 2,
-    Product = 3,
+    Product = 2,
 }
 
 /// One sum over `n` items, as `sums.cu` reads it.
@@ -41,22 +39,7 @@ struct SumJob {
     input_count: u32,
 }
 
-/// One term of a weighted sum of products, as `sums.cu` reads it.
-#[derive(Clone, Copy, Pod, Zeroable)]
-#[repr(C)]
-struct ProductJob {
-    factors: [u64; MAX_FACTORS],
-    weight: [u32; 4],
-    pairs: u32,
-    factor_count: u32,
-}
-
-fn factor_addresses<D: Device>(factors: &[&Ext<D>]) -> [u64; MAX_FACTORS] {
-    std::array::from_fn(|k| factors.get(k).map_or(0, |f| f.data.address()))
-}
-
-/// Adds the job that computes a sum into the totals at address `totals`. Chips have their own
-/// kernels, and get no job.
+/// Adds the job that computes a sum into the totals at address `totals`.
 fn push_job<D: Device>(jobs: &mut Jobs<SumJob>, sum: &Sum<'_, CudaBackend<D>>, totals: u64) {
     let mut push = |kind: SumKind, inputs: &[u64], n: usize, item_cost: usize| {
         let job = SumJob {
@@ -79,13 +62,9 @@ fn push_job<D: Device>(jobs: &mut Jobs<SumJob>, sum: &Sum<'_, CudaBackend<D>>, t
                 BASE_PRODUCT_COST,
             );
         }
-        Sum::Linear(eq_weights, vector) => {
-            let inputs = [eq_weights.data.address(), vector.data.address()];
-            push(SumKind::Linear, &inputs, vector.len / 2, EXT_PRODUCT_COST);
-        }
         Sum::Product(factors, _) => {
             let count = factors.len().min(MAX_FACTORS);
-            let inputs = factor_addresses(factors);
+            let inputs: Vec<u64> = factors.iter().map(|f| f.data.address()).collect();
             let pairs = factors.first().map_or(0, |f| f.len / 2);
             push(
                 SumKind::Product,
@@ -94,17 +73,20 @@ fn push_job<D: Device>(jobs: &mut Jobs<SumJob>, sum: &Sum<'_, CudaBackend<D>>, t
                 count * FACTOR_COST,
             );
         }
-        Sum::Chip(..) | Sum::ChipValue(_) => {}
     }
 }
 
 /// Returns the number of values that a sum has.
 fn value_count<D: Device>(sum: &Sum<'_, CudaBackend<D>>) -> usize {
     match sum {
-        Sum::First(_) | Sum::Column(..) | Sum::ChipValue(_) => 1,
-        Sum::Linear(..) => 2,
-        Sum::Product(..) | Sum::Chip(..) => 4,
+        Sum::First(_) | Sum::Column(..) => 1,
+        Sum::Product(..) => 4,
     }
+}
+
+/// Returns the element whose coordinates are these counters.
+pub(super) fn reduce_total(total: [u64; 4]) -> QM31 {
+    QM31::from_m31_array(total.map(|counter| M31::from_u32_unchecked((counter % MODULUS) as u32)))
 }
 
 impl<D: Device> Buffer<D> {
@@ -112,11 +94,7 @@ impl<D: Device> Buffer<D> {
     pub(super) fn read_totals(&self, count: usize) -> Vec<QM31> {
         let mut totals = vec![[0u64; 4]; count];
         self.read(0, cast_slice_mut(&mut totals));
-        let reduce = |coordinate: u64| M31::from_u32_unchecked((coordinate % MODULUS) as u32);
-        totals
-            .iter()
-            .map(|total| QM31::from_m31_array(total.map(reduce)))
-            .collect()
+        totals.into_iter().map(reduce_total).collect()
     }
 }
 
@@ -160,54 +138,19 @@ impl<D: Device> CudaBackend<D> {
         }
         let count = sums.iter().map(value_count).sum();
         let totals = self.totals(count);
-        self.launch_sums(sums, totals.address());
+        let mut jobs = Jobs::default();
+        let mut address = totals.address();
+        for sum in sums {
+            push_job(&mut jobs, sum, address);
+            address += (TOTAL_BYTES * value_count(sum)) as u64;
+        }
+        self.launch_jobs("round_sums", &jobs, &[]);
         let mut values = totals.read_totals(count).into_iter();
         let evals = |sum| {
             let mut own = values.by_ref().take(value_count(sum));
             std::array::from_fn(|_| own.next().unwrap_or(ZERO))
         };
         sums.iter().map(evals).collect()
-    }
-
-    /// Computes the weighted sum of the round polynomials of products that are on this GPU.
-    pub(super) fn local_weighted_products(
-        &self,
-        products: &mut dyn Iterator<Item = (Vec<&Ext<D>>, QM31)>,
-    ) -> Evals {
-        let mut jobs = Jobs::default();
-        for (factors, weight) in products {
-            let count = factors.len().min(MAX_FACTORS);
-            let pairs = factors.first().map_or(0, |f| f.len / 2);
-            let job = ProductJob {
-                factors: factor_addresses(&factors),
-                weight: coordinates(weight),
-                pairs: pairs as u32,
-                factor_count: count as u32,
-            };
-            jobs.push(job, pairs, count * FACTOR_COST);
-        }
-        self.launch_and_read(|totals| self.launch_jobs("weighted_products", &jobs, &[totals]))
-    }
-
-    /// Launches the kernels that add the values of the sums to consecutive totals.
-    fn launch_sums(&self, sums: &[Sum<'_, Self>], mut totals: u64) {
-        let mut jobs = Jobs::default();
-        let mut chips = Vec::new();
-        for sum in sums {
-            let chip_sum = |chip, eq_weights| ChipSum {
-                chip,
-                eq_weights,
-                totals,
-            };
-            match *sum {
-                Sum::Chip(chip, eq_weights) => chips.push(chip_sum(chip, Some(eq_weights))),
-                Sum::ChipValue(chip) => chips.push(chip_sum(chip, None)),
-                _ => push_job(&mut jobs, sum, totals),
-            }
-            totals += (TOTAL_BYTES * value_count(sum)) as u64;
-        }
-        self.launch_chip_sums(&chips);
-        self.launch_jobs("round_sums", &jobs, &[]);
     }
 
     /// Launches the kernel that adds `sum_i f(X, i) k(X, i)` at X = 0, 1, 2 to `totals`. `X` is the

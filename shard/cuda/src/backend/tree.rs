@@ -11,9 +11,12 @@ use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::merkle::flat_index;
 use obelysk_shard::kernels::Hasher;
 
-/// Maximum number of tree levels in one launch. A thread block computes them over 2,048 nodes, so
-/// its threads are idle only in the few narrow levels, and 4 million leaves take two launches.
-const MAX_LEVELS_PER_LAUNCH: u32 = 11;
+/// Number of tree levels in a launch over many nodes. A thread block computes them over 2,048 nodes,
+/// so its threads are idle only in the few narrow levels.
+const WIDE_LAUNCH_LEVELS: u32 = 11;
+/// Maximum number of levels in the last two launches, which cannot fill a GPU. Each thread then
+/// hashes one node of a level.
+const NARROW_LAUNCH_LEVELS: u32 = 9;
 /// Size of a digest in bytes.
 pub(super) const DIGEST_BYTES: usize = 32;
 /// Number of rows whose symbols fill one block of a leaf's hash, in both suites.
@@ -224,7 +227,7 @@ impl<D: Device> CudaBackend<D> {
         self.buffer(DIGEST_BYTES * ((2 << depth) - 1))
     }
 
-    /// Computes the levels above the leaves, divided evenly among as few launches as possible.
+    /// Computes the levels above the leaves.
     pub(super) fn build_tree_levels(
         &self,
         suite: DeviceSuite,
@@ -237,8 +240,11 @@ impl<D: Device> CudaBackend<D> {
             self.copy_into(&leaves, &nodes, 0);
         }
         let mut remaining = depth;
-        for launches_left in (1..=depth.div_ceil(MAX_LEVELS_PER_LAUNCH)).rev() {
-            let levels = remaining.div_ceil(launches_left);
+        while remaining > 0 {
+            let levels = match remaining.div_ceil(NARROW_LAUNCH_LEVELS) {
+                launches @ ..=2 => remaining.div_ceil(launches),
+                _ => WIDE_LAUNCH_LEVELS,
+            };
             let args = [
                 nodes.arg_at(DIGEST_BYTES * flat_index(depth, depth - remaining, 0)),
                 Arg::U32(remaining),
@@ -277,28 +283,65 @@ impl<D: Device> CudaBackend<D> {
 
     /// Returns the nodes at these (level, index) pairs.
     pub(super) fn read_nodes(&self, tree: &Tree<D>, requested: &[(u32, usize)]) -> Vec<Digest> {
+        if let Nodes::Host(nodes) = &tree.nodes {
+            let node = |&(level, index): &(u32, usize)| nodes[flat_index(tree.depth, level, index)];
+            return requested.iter().map(node).collect();
+        }
+        self.gather_nodes(tree, requested)
+            .map_or_else(Vec::new, |out| read_digests(&out, 0, requested.len()))
+    }
+
+    /// Like [`Self::read_nodes`], but leaves them on the tree's GPU. Returns `None` if it has none.
+    pub(super) fn gather_nodes(
+        &self,
+        tree: &Tree<D>,
+        requested: &[(u32, usize)],
+    ) -> Option<Buffer<D>> {
+        let Nodes::Device(nodes) = &tree.nodes else {
+            return None;
+        };
         let flat_indices = requested
             .iter()
             .map(|&(level, index)| flat_index(tree.depth, level, index));
-        match &tree.nodes {
-            Nodes::Host(nodes) => flat_indices.map(|i| nodes[i]).collect(),
+        let gpu = self.owner_of(nodes);
+        Some(gpu.gather_blocks(nodes, DIGEST_BYTES, flat_indices))
+    }
+
+    /// Concatenates the blocks of `block_bytes` bytes that have these indices in `data`.
+    pub(super) fn gather_blocks(
+        &self,
+        data: &Buffer<D>,
+        block_bytes: usize,
+        indices: impl ExactSizeIterator<Item = usize>,
+    ) -> Buffer<D> {
+        let bytes = block_bytes * indices.len();
+        let positions = self.upload_positions(indices);
+        let out = self.buffer(bytes);
+        let words = bytes as u64 / 4;
+        let args = [
+            data.arg(),
+            Arg::U64(block_bytes as u64 / 4),
+            positions.arg(),
+            Arg::U64(words),
+            out.arg(),
+        ];
+        self.launch_over("gather_blocks", words, &args);
+        out.slice(0, bytes)
+    }
+
+    /// Copies the nodes from this level up into a tree of their own, on the same GPU.
+    pub(super) fn tree_above(&self, tree: &Tree<D>, level: u32) -> Tree<D> {
+        let first = flat_index(tree.depth, level, 0);
+        let depth = tree.depth - level;
+        let nodes = match &tree.nodes {
+            Nodes::Host(nodes) => Nodes::Host(nodes[first..].to_vec()),
             Nodes::Device(nodes) => {
-                let words = DIGEST_BYTES / 4;
-                let total = requested.len() * DIGEST_BYTES / 4;
-                let gpu = self.owner_of(nodes);
-                let positions = gpu.upload_positions(flat_indices);
-                let out = gpu.buffer(DIGEST_BYTES * requested.len());
-                let args = [
-                    nodes.arg(),
-                    Arg::U64(words as u64),
-                    positions.arg(),
-                    Arg::U64(total as u64),
-                    out.arg(),
-                ];
-                gpu.launch_over("gather_blocks", total as u64, &args);
-                read_digests(&out, 0, requested.len())
+                let upper = self.allocate_tree(depth);
+                self.copy(&nodes.slice(DIGEST_BYTES * first, upper.len()), upper.arg());
+                Nodes::Device(upper)
             }
-        }
+        };
+        Tree { depth, nodes }
     }
 
     pub(super) fn read_all_nodes(&self, tree: &Tree<D>) -> Vec<Digest> {

@@ -1,9 +1,9 @@
-//! Builds and halves extension-field vectors on one GPU, many in each launch: tensor products (such
-//! as eq vectors), linear combinations, and the binding of a variable.
+//! Builds extension-field vectors on one GPU, many in each launch: tensor products (such as eq
+//! vectors) and linear combinations.
 
 use super::CudaBackend;
 use super::jobs::Jobs;
-use super::launch::{EXT_BYTES, Ext, WARP_SIZE, coordinates, ext_arg, ext_to_words};
+use super::launch::{EXT_BYTES, Ext, WARP_SIZE, coordinates, ext_to_words};
 use crate::device::{Arg, Device};
 use bytemuck::{Pod, Zeroable, cast_slice};
 use obelysk_protocol::field::{ONE, QM31, ZERO};
@@ -19,15 +19,6 @@ const TENSOR_TILE_LEN: usize = 1 << 10;
 pub(super) const EXT_PRODUCT_COST: usize = 64;
 /// The same for an extension field element and a base field element.
 pub(super) const BASE_PRODUCT_COST: usize = 20;
-
-/// How a vector loses its lowest variable.
-#[derive(Clone, Copy)]
-pub(super) enum Halving {
-    /// The variable is bound to a challenge.
-    Bind(QM31),
-    /// The variable is summed out of an eq vector.
-    DropLow,
-}
 
 /// A range of the vector whose element `i` is `scale` times the product of `factors[b][bit b of
 /// i]` over all bits `b`.
@@ -93,26 +84,11 @@ impl WeightedTerm {
     }
 }
 
-/// The field of the terms of a linear combination.
-#[derive(Clone, Copy)]
-pub(super) enum TermField {
-    Base,
-    Ext,
-}
-
 /// A linear combination of terms of `term_len` elements. It fills `out`, padded with zeros.
 pub(super) struct LinearCombination<'a, D: Device> {
     pub(super) terms: Vec<WeightedTerm>,
     pub(super) term_len: usize,
     pub(super) out: &'a Ext<D>,
-}
-
-#[derive(Clone, Copy, Pod, Zeroable)]
-#[repr(C)]
-struct HalvingJob {
-    from: u64,
-    to: u64,
-    n: u64,
 }
 
 #[derive(Clone, Copy, Pod, Zeroable)]
@@ -144,29 +120,6 @@ impl<D: Device> CudaBackend<D> {
             .zip(lens)
             .map(|(data, len)| Ext { data, len })
             .collect()
-    }
-
-    /// Halves vectors that are on this GPU.
-    pub(super) fn halve_local(&self, vectors: &[&Ext<D>], halving: Halving) -> Vec<Ext<D>> {
-        // A single vector needs no table of jobs.
-        if let ([v], Halving::Bind(r)) = (vectors, halving) {
-            return vec![self.local_bind(v, r)];
-        }
-        let halves = self.empty_vectors(vectors.iter().map(|v| v.len / 2));
-        let mut jobs = Jobs::default();
-        for (v, half) in vectors.iter().zip(&halves) {
-            let job = HalvingJob {
-                from: v.data.address(),
-                to: half.data.address(),
-                n: half.len as u64,
-            };
-            jobs.push(job, half.len, EXT_PRODUCT_COST);
-        }
-        match halving {
-            Halving::Bind(r) => self.launch_jobs("bind_vectors", &jobs, &[ext_arg(r)]),
-            Halving::DropLow => self.launch_jobs("drop_low_vectors", &jobs, &[]),
-        }
-        halves
     }
 
     /// Computes `eq(point, i)` for all `i` on this GPU.
@@ -210,18 +163,10 @@ impl<D: Device> CudaBackend<D> {
     }
 
     /// Computes linear combinations whose terms are on this GPU.
-    pub(super) fn combine_local(
-        &self,
-        field: TermField,
-        combinations: &[LinearCombination<'_, D>],
-    ) {
+    pub(super) fn combine_local(&self, combinations: &[LinearCombination<'_, D>]) {
         if combinations.is_empty() {
             return;
         }
-        let (kernel, term_cost) = match field {
-            TermField::Base => ("combine_columns", BASE_PRODUCT_COST),
-            TermField::Ext => ("combine_vectors", EXT_PRODUCT_COST),
-        };
         let mut jobs = Jobs::default();
         let mut all_terms: Vec<WeightedTerm> = Vec::new();
         for LinearCombination {
@@ -237,31 +182,11 @@ impl<D: Device> CudaBackend<D> {
                 first_term: all_terms.len() as u32,
                 term_count: terms.len() as u32,
             };
-            jobs.push(job, out.len, (terms.len() + 1) * term_cost);
+            jobs.push(job, out.len, (terms.len() + 1) * EXT_PRODUCT_COST);
             all_terms.extend(terms);
         }
         let all_terms = self.upload(cast_slice(&all_terms));
-        self.launch_jobs(kernel, &jobs, &[all_terms.arg()]);
-    }
-
-    /// Computes linear combinations of columns that are on this GPU. `lens` are their lengths.
-    pub(super) fn combine_local_columns(
-        &self,
-        lens: &[usize],
-        terms: Vec<Vec<WeightedTerm>>,
-    ) -> Vec<Ext<D>> {
-        let vectors = self.empty_vectors(lens.iter().copied());
-        let combinations: Vec<_> = terms
-            .into_iter()
-            .zip(&vectors)
-            .map(|(terms, out)| LinearCombination {
-                terms,
-                term_len: out.len,
-                out,
-            })
-            .collect();
-        self.combine_local(TermField::Base, &combinations);
-        vectors
+        self.launch_jobs("combine_vectors", &jobs, &[all_terms.arg()]);
     }
 
     /// Returns a range of the vector that is zero except for the sums of the given entries.

@@ -7,11 +7,14 @@ use super::assumptions::{EFFICIENCY, MIN_KERNEL_SECONDS};
 use super::range::{BANDWIDTH_SLOWDOWN, PROVING_SLOWDOWN, TimeRange};
 use super::spec::GpuSpec;
 use crate::generation::Slice;
+use crate::generation::attention::{TileKind, softmax_grid, visible_pages};
 use crate::generation::delta::DeltaSize;
+use crate::generation::experts::has_tiles;
 use crate::generation::kernels::{
-    BLOCK_THREADS, EXPERT_BATCH, MAX_UNTILED_COLUMNS, NARROW_COLUMNS, PAGE_POSITIONS, SQUARE_LIMBS,
-    STEP_INPUTS, TILE_COLUMNS, TILE_OUTPUTS, WARP, WARP_OUTPUTS, WIDE_COLUMNS, block_heads,
+    BLOCK_THREADS, NARROW_BATCH, NARROW_COLUMNS, PAGE_POSITIONS, SQUARE_LIMBS, STEP_INPUTS,
+    TILE_LINES, WARP, WARP_OUTPUTS, WIDE_COLUMNS,
 };
+use crate::generation::product::Shares;
 use obelysk_protocol::circuit::descriptor::{DeltaRule, Experts, Int16Layer, Int16Model};
 use std::ops::Range;
 
@@ -51,19 +54,12 @@ const REDUCTION: Rate = Rate {
     item_cycles: 1.5,
     ..NORM
 };
-/// `attention_logits` and `attention_mix`, for each channel of a query head.
-const PAGE: Rate = Rate {
-    latency: 3400.0,
-    item_latency: 12.5,
-    item_cycles: 2.5,
-    item_bytes: 6,
-};
-/// `attention_weights`, for each position.
+/// `attention_weights`, for each thread.
 const SOFTMAX: Rate = Rate {
-    latency: 10_500.0,
-    item_latency: 1.5,
-    item_cycles: 9.5,
-    item_bytes: 8,
+    latency: 16_000.0,
+    item_latency: 0.0,
+    item_cycles: 36.0,
+    item_bytes: 0,
 };
 /// `run_delta_rule`, for each entry of the state and each update that one thread reads for a row.
 const RECURRENCE: Rate = Rate {
@@ -72,10 +68,16 @@ const RECURRENCE: Rate = Rate {
     item_cycles: 14.0,
     item_bytes: 256,
 };
-/// The cycles of `multiply_narrow`, `multiply_wide` and `multiply_tiled` for one step of a warp.
-const STEP_LATENCIES: [f64; 3] = [640.0, 1100.0, 1500.0];
-/// The blocks of these kernels that fit the registers of a multiprocessor.
-const RESIDENT_BLOCKS: [usize; 3] = [3, 1, 1];
+/// The cycles of `multiply_narrow` for one step of a warp.
+const NARROW_STEP_LATENCY: f64 = 660.0;
+/// Its blocks that fit the registers of a multiprocessor.
+const NARROW_RESIDENT_BLOCKS: usize = 4;
+/// The cycles of a block of a tiled product, apart from its steps.
+const TILE_LATENCY: f64 = 3000.0;
+/// The cycles of one of its steps.
+const TILE_STEP_LATENCY: f64 = 600.0;
+/// The additional cycles of a step for each column.
+const TILE_COLUMN_LATENCY: f64 = 9.0;
 
 /// The rows of a pass.
 #[derive(Clone, Copy)]
@@ -239,7 +241,7 @@ impl Pass<'_> {
 
     /// Returns the blocks of the busiest multiprocessor.
     const fn blocks_per_unit(&self, blocks: usize) -> usize {
-        blocks.div_ceil(self.spec.multiprocessors as usize)
+        blocks.div_ceil(self.multiprocessors())
     }
 
     fn work(&self, rate: Rate, blocks: usize, items: usize) -> Launch {
@@ -255,33 +257,66 @@ impl Pass<'_> {
         self.push(blocks, self.work(rate, blocks, items));
     }
 
+    const fn multiprocessors(&self) -> usize {
+        self.spec.multiprocessors as usize
+    }
+
     fn elementwise(&mut self, count: usize) {
         self.launch(ELEMENTWISE, count.div_ceil(BLOCK_THREADS), BLOCK_THREADS);
     }
 
     fn multiply(&mut self, matrix: Matrix, columns: usize) {
-        let launch = self.product(matrix, columns);
+        let shares = Shares::of(
+            matrix.outputs,
+            matrix.inputs,
+            columns,
+            self.multiprocessors(),
+        );
+        let launch = match shares {
+            Some(Shares {
+                width,
+                steps,
+                blocks,
+            }) => {
+                let tile_columns = columns.div_ceil(columns.div_ceil(width));
+                Launch {
+                    memory_bytes: matrix.bytes(),
+                    ..self.tiles(blocks, steps, tile_columns)
+                }
+            }
+            None => self.narrow_product(matrix, columns),
+        };
         self.push(matrix.outputs * columns, launch);
     }
 
-    fn product(&self, matrix: Matrix, columns: usize) -> Launch {
-        let steps = matrix.inputs / STEP_INPUTS;
-        let shared_steps = steps.div_ceil(BLOCK_THREADS / WARP);
-        let kernel =
-            usize::from(columns > NARROW_COLUMNS) + usize::from(columns > MAX_UNTILED_COLUMNS);
-        let block_outputs = [WARP_OUTPUTS, WARP_OUTPUTS, TILE_OUTPUTS][kernel];
-        let block_columns = [NARROW_COLUMNS, WIDE_COLUMNS, TILE_COLUMNS][kernel];
-        let warp_steps = [shared_steps, shared_steps, steps][kernel];
-        let blocks = matrix.outputs.div_ceil(block_outputs) * columns.div_ceil(block_columns);
-        let waves = (self.blocks_per_unit(blocks)).div_ceil(RESIDENT_BLOCKS[kernel]);
-        let products = self.blocks_per_unit(blocks) * block_outputs * block_columns * matrix.inputs;
-        let block_rows = block_outputs + block_columns.min(columns);
+    /// Returns the cycles in which a multiprocessor computes this many products of int16 values.
+    fn tensor_cycles(&self, products: usize) -> f64 {
+        (BYTE_PRODUCTS * products) as f64 / (EFFICIENCY * f64::from(self.spec.tensor_products))
+    }
+
+    fn narrow_product(&self, matrix: Matrix, columns: usize) -> Launch {
+        let warp_steps = (matrix.inputs / STEP_INPUTS).div_ceil(BLOCK_THREADS / WARP);
+        let blocks = matrix.outputs.div_ceil(WARP_OUTPUTS);
+        let waves = (self.blocks_per_unit(blocks)).div_ceil(NARROW_RESIDENT_BLOCKS);
+        let sums = WARP_OUTPUTS * columns.next_multiple_of(NARROW_COLUMNS);
         Launch {
             memory_bytes: matrix.bytes(),
-            l2_bytes: blocks * block_rows * matrix.inputs * size_of::<i16>(),
-            latency_cycles: STEP_LATENCIES[kernel] * (waves * warp_steps) as f64,
-            compute_cycles: (BYTE_PRODUCTS * products) as f64
-                / (EFFICIENCY * f64::from(self.spec.tensor_products)),
+            l2_bytes: blocks * (WARP_OUTPUTS + columns) * matrix.inputs * size_of::<i16>(),
+            latency_cycles: NARROW_STEP_LATENCY * (waves * warp_steps) as f64,
+            compute_cycles: self.tensor_cycles(self.blocks_per_unit(blocks) * sums * matrix.inputs),
+        }
+    }
+
+    /// Returns the work of blocks that each multiply `steps` steps of tiles with `columns` columns.
+    fn tiles(&self, blocks: usize, steps: usize, columns: usize) -> Launch {
+        let waves = self.blocks_per_unit(blocks);
+        let padded = columns.next_multiple_of(NARROW_COLUMNS);
+        let step_latency = TILE_STEP_LATENCY + TILE_COLUMN_LATENCY * padded as f64;
+        Launch {
+            memory_bytes: 0,
+            l2_bytes: blocks * steps * (TILE_LINES + columns) * STEP_INPUTS * size_of::<i16>(),
+            latency_cycles: waves as f64 * (TILE_LATENCY + step_latency * steps as f64),
+            compute_cycles: self.tensor_cycles(waves * steps * TILE_LINES * padded * STEP_INPUTS),
         }
     }
 
@@ -291,17 +326,28 @@ impl Pass<'_> {
         let count = f64::from(experts.count);
         let unused = (1.0 - f64::from(experts.active) / count).powi(self.size.rows as i32);
         let used = (count * (1.0 - unused)).round() as usize;
-        let batches = used + routes.saturating_sub(used) / EXPERT_BATCH;
-        let stacked = Matrix::new(matrix.inputs, batches * matrix.outputs);
+        let is_tiled = has_tiles(experts, self.size.rows);
+        let batch_size = if is_tiled { WIDE_COLUMNS } else { NARROW_BATCH };
+        let batches = used + routes.saturating_sub(used) / batch_size;
+        let columns = limbs * routes.div_ceil(batches.max(1));
+        let work = if is_tiled {
+            let blocks = batches * matrix.outputs.div_ceil(TILE_LINES);
+            self.tiles(blocks, matrix.inputs / STEP_INPUTS, columns)
+        } else {
+            self.narrow_product(
+                Matrix::new(matrix.inputs, batches * matrix.outputs),
+                columns,
+            )
+        };
         let launch = Launch {
             memory_bytes: used * matrix.bytes(),
-            ..self.product(stacked, limbs * routes.div_ceil(batches.max(1)))
+            ..work
         };
         self.push(matrix.outputs, launch);
     }
 
     fn attention(&mut self, layer: &Int16Layer) {
-        let PassSize { rows, context, .. } = self.size;
+        let rows = self.size.rows;
         let features = &layer.features;
         let head_dim = self.model.head_dim as usize;
         let group = self.model.order().group();
@@ -327,28 +373,50 @@ impl Pass<'_> {
             self.launch(REDUCTION, rows * channels / head_dim, head_dim);
         }
         self.elementwise(rows * channels);
-        let visible = match layer.window as usize {
-            0 => context,
-            window => window.min(context),
-        };
-        let pages = rows * kv_heads * visible.div_ceil(PAGE_POSITIONS);
-        let heads = block_heads(group, pages);
-        let blocks = pages * group.div_ceil(heads);
-        let over_pages = Launch {
-            memory_bytes: self.size.sequences * visible * kv_heads * head_dim * size_of::<i16>(),
-            ..self.work(PAGE, blocks, heads.next_power_of_two() * head_dim)
-        };
-        self.push(blocks, over_pages);
-        self.launch(SOFTMAX, rows * kv_heads * group, visible);
-        // Fine weights take a second round, which reads the values from the cache.
-        let rounds = 1 + usize::from(features.fine_attention);
-        let mix = Launch {
-            memory_bytes: over_pages.memory_bytes,
-            ..self.work(PAGE, blocks, rounds * heads.next_power_of_two() * head_dim)
-        };
-        self.push(blocks, mix);
+        self.attend(layer, kv_heads);
         self.elementwise(rows * query_width);
         self.multiply(Matrix::new(query_width, self.width), 2 * rows);
+    }
+
+    /// Adds the logits, the weights and the weighted sums of values.
+    fn attend(&mut self, layer: &Int16Layer, kv_heads: usize) {
+        let PassSize {
+            rows,
+            sequences,
+            context,
+            ..
+        } = self.size;
+        let head_dim = self.model.head_dim as usize;
+        let group = self.model.order().group();
+        let queries = rows.div_ceil(sequences) * group;
+        let kind = TileKind::ALL[TileKind::index_for(queries)];
+        let tile_queries = queries.min(kind.queries).min(group * PAGE_POSITIONS);
+        let tasks = sequences * queries.div_ceil(tile_queries) * kv_heads;
+        let pages = visible_pages(layer.window, context.div_ceil(PAGE_POSITIONS));
+        let share = kind.page_share(tasks, pages, self.multiprocessors());
+        let blocks = tasks * pages.div_ceil(share);
+        let steps = pages.div_ceil(pages.div_ceil(share)) * head_dim;
+        let steps = steps.div_ceil(TILE_LINES);
+        let cache_bytes =
+            sequences * kv_heads * pages * PAGE_POSITIONS * head_dim * size_of::<i16>();
+        let [logits, mix] = [0, u8::from(layer.features.fine_attention)].map(|is_fine| {
+            let work = self.tiles(blocks, steps, tile_queries << is_fine);
+            Launch {
+                memory_bytes: cache_bytes,
+                latency_cycles: work.latency_cycles
+                    / self.blocks_per_unit(blocks).clamp(1, kind.resident_blocks) as f64,
+                ..work
+            }
+        });
+        let grid = softmax_grid(rows * group * kv_heads, pages, self.multiprocessors());
+        let logit_bytes = grid.blocks * pages * PAGE_POSITIONS * size_of::<i32>();
+        let weights = Launch {
+            l2_bytes: logit_bytes + logit_bytes / 2,
+            ..self.work(SOFTMAX, grid.blocks, grid.threads)
+        };
+        for launch in [logits, weights, mix] {
+            self.push(blocks, launch);
+        }
     }
 
     fn delta_rule(&mut self, delta: DeltaSize) {

@@ -6,11 +6,12 @@ use crate::{CudaBackend, Device};
 use obelysk_model::toy::{self, Int16Toy, Prng};
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{Circuit, MatrixShape, PublicColumn};
-use obelysk_protocol::field::{M31, P, QM31};
+use obelysk_protocol::field::{M31, P, QM31, ZERO};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252};
+use obelysk_protocol::verifier::plan::{ChipGroup, Plan};
 use obelysk_shard::kernels::layer::LayerKernels as _;
-use obelysk_shard::kernels::proof::{Evals, ProofKernels};
+use obelysk_shard::kernels::proof::{FinalSums, ProofKernels};
 use obelysk_shard::kernels::reference::Reference;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::kernels::{CodeShape, CommitKernels, Masks};
@@ -56,7 +57,7 @@ impl Inputs {
         }
     }
 
-    fn bases(&mut self, len: usize) -> Vec<M31> {
+    pub(crate) fn bases(&mut self, len: usize) -> Vec<M31> {
         (0..len).map(|_| self.base()).collect()
     }
 
@@ -158,12 +159,18 @@ pub(super) fn opened_symbols<D: Device>(gpu: &CudaBackend<D>) -> Result<(), Chec
     )
 }
 
-fn sparse_symbols<K: CommitKernels>(backend: &K) -> Vec<M31> {
-    // From this length on, the sum for a symbol takes several steps.
-    let code = code(20);
-    let row = backend.base(Inputs::new().bases(1 << code.h));
-    let queries = QueryPositions::for_group_trees(code.log_n(), &[5, 70_001, 2_000_003]);
-    backend.symbols_base(&row, code, queries.wide())
+fn sparse_symbols<K: CommitKernels>(backend: &K) -> [Vec<M31>; 2] {
+    // From this length on, a row has several chunks.
+    let code = code(15);
+    let mut inputs = Inputs::new();
+    let values = backend.base(inputs.bases(1 << code.h));
+    let weights = backend.int8(inputs.bytes(DIGITS << code.h));
+    let queried: Vec<usize> = (5..1 << code.log_n()).step_by(337).collect();
+    let queries = QueryPositions::for_group_trees(code.log_n(), &queried);
+    [
+        backend.symbols_base(&values, code, queries.wide()),
+        backend.symbols_digits(&weights, DIGITS, code, queries.wide()),
+    ]
 }
 
 /// Checks products and folds of weight matrices, with tiles that do and do not suit tensor cores.
@@ -212,7 +219,7 @@ pub(super) fn thresholds<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckErr
     ensure_equal("a round", threshold_round(gpu), threshold_round(&Reference))
 }
 
-fn threshold_round<K: ProofKernels>(backend: &K) -> Evals {
+fn threshold_round<K: ProofKernels>(backend: &K) -> FinalSums {
     const TOKEN_LOG: usize = 2;
     const CHANNELS_LOG: usize = 7;
     const ROWS_LOG: usize = TOKEN_LOG + CHANNELS_LOG;
@@ -226,13 +233,21 @@ fn threshold_round<K: ProofKernels>(backend: &K) -> Evals {
         ..Circuit::default()
     };
     let mut inputs = Inputs::new();
-    let terms = [(
+    let terms = vec![(
         inputs.extension(),
         vec![Source::Public(0), Source::Public(1)],
     )];
-    let chip = backend.chip(&circuit, ROWS_LOG, &terms, &[]);
-    let weights = backend.vector(&inputs.extensions(1 << (ROWS_LOG - 1)));
-    backend.chip_round(&chip, &weights)
+    let chip = ChipGroup {
+        log_size: ROWS_LOG,
+        point: inputs.extensions(ROWS_LOG),
+        terms,
+    };
+    let plan = Plan {
+        claim: ZERO,
+        linear: Vec::new(),
+        chips: vec![chip],
+    };
+    backend.final_rounds(&circuit, &plan, &[]).sums(&[])
 }
 
 /// Checks the gathering of runs, with which a product skips the zeros of a large vocabulary.

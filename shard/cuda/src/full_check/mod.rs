@@ -10,6 +10,7 @@ mod gathering;
 mod group;
 mod indices;
 mod kernels;
+mod lookups;
 mod proofs;
 mod rates;
 
@@ -35,7 +36,8 @@ pub const DEFAULT_PROOF_CHECK: &str = "default proof";
 pub const COVERAGE_CHECK: &str = "every kernel";
 
 /// Kernels that only GPUs with int8 tensor cores use.
-const TENSOR_CORE_KERNELS: [&str; 4] = [
+const TENSOR_CORE_KERNELS: [&str; 5] = [
+    "multiply_expert_tiles",
     "multiply_narrow",
     "multiply_tiled",
     "multiply_wide",
@@ -129,6 +131,7 @@ pub fn check_device<D: Device>(
     runner.run("matrices", kernels::matrices);
     runner.run("thresholds", kernels::thresholds);
     runner.run("sparse runs", kernels::sparse_runs);
+    runner.run("range checks", lookups::range_checks);
     runner.run("columns", kernels::columns);
     runner.run("registration", kernels::registration);
     runner.run("poseidon", kernels::poseidon);
@@ -137,6 +140,7 @@ pub fn check_device<D: Device>(
     runner.run("gathered weights", gathering::gathered_weights);
     runner.run("int16 proof", proofs::int16);
     runner.run("layer features", proofs::layer_features);
+    runner.run("dense block", proofs::dense_block);
     runner.run("continued proof", proofs::continued);
     runner.run("indexed scores", indexed_scores);
     runner.run("hidden proof", proofs::hidden);

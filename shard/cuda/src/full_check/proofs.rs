@@ -86,6 +86,13 @@ pub(super) fn layer_features<D: Device>(gpu: &CudaBackend<D>) -> Result<(), Chec
     compare_proofs(gpu, &model, &completed_prompt(&model)?)
 }
 
+/// Checks a layer with a dense block beside its experts.
+pub(super) fn dense_block<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    let model = toy::int16_with_features(&int16_toy(), &[toy::dense_block_features()]);
+    let model = with_row_log(model, ROW_LOG);
+    compare_proofs(gpu, &model, &completed_prompt(&model)?)
+}
+
 /// Returns two groups of a model's segments. The second has this many.
 fn two_groups(model: &IntegerModel, last: usize) -> Result<Groups, CheckError> {
     Groups::from_sizes([segment_count(&model.descriptor) - last, last])

@@ -33,8 +33,8 @@ impl SlicedCaches {
             for stage in &mut *stages {
                 stage.grow_cache(cache, length)?;
             }
-            for (index, start) in (0..length).step_by(PAGE_POSITIONS).enumerate() {
-                let download = |rank: &Rank| rank.download_page(cache, index, length - start);
+            for index in 0..length.div_ceil(PAGE_POSITIONS) {
+                let download = |rank: &Rank| rank.download_page(cache, index);
                 let pages: Result<Vec<_>, _> = self.ranks.iter().map(download).collect();
                 let page = join_heads(&pages?, layers);
                 let mut offset = 0;

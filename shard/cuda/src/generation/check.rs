@@ -4,7 +4,7 @@
 use super::device_error;
 use super::generator::Generator;
 use super::gpu::{GenerationGpu, GpuSet};
-use super::kernels::EXPERT_BATCH;
+use super::kernels::NARROW_BATCH;
 use super::placement::Parallelism;
 use crate::DeviceError;
 use obelysk_model::IntegerModel;
@@ -20,8 +20,9 @@ use std::sync::Arc;
 /// Rows of the prefill: enough for a second page of the KV cache, a second chunk of the delta rule,
 /// and the tiled matrix product.
 const PROMPT_ROWS: usize = 66;
-/// Rows of the prefill with features: enough for a second batch of one of three experts.
-const FEATURE_PROMPT_ROWS: usize = 3 * EXPERT_BATCH / 2 + 1;
+/// Rows of the prefill with features: enough for the tiles of three experts or, on a GPU without
+/// them, for a second batch of one.
+const FEATURE_PROMPT_ROWS: usize = 3 * NARROW_BATCH / 2 + 1;
 /// Rows of the prefill on several GPUs, whose kernels have been checked on each.
 const GROUP_PROMPT_ROWS: usize = 2;
 /// Rows of padding: too many for the narrow matrix product, and too few for the tiled one.
@@ -95,9 +96,11 @@ impl Check {
         };
         let [attention, clamped, mut scaled, _] = toy::slices(&shape);
         match self {
-            // With this many heads, prefill and decoding take the kernels' paths of a 70B model.
+            // With this many heads, a page has several tiles of queries, and with this many channels,
+            // blocks share the tiles of a product.
             Self::Plain => toy::int16(&Int16Toy {
                 group: 5,
+                ffn: 136,
                 kv_heads: 2,
                 ..shape
             }),

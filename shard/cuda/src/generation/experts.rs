@@ -2,15 +2,24 @@
 //! `kernels/generation/experts.cu` describes, so a mixture does not make the host wait.
 
 use super::gpu::{Address, Grid, block_threads};
-use super::kernels::{EXPERT_BATCH, WARP, WARP_OUTPUTS};
+use super::kernels::{
+    BLOCK_THREADS, MATMUL_SHARED_BYTES, NARROW_BATCH, TILE_LINES, WARP, WARP_OUTPUTS, WIDE_COLUMNS,
+};
 use super::layer_weights::FeedForwardLayout;
 use super::layout::stride;
 use super::overflow::clipped_activation;
-use super::pass::{Launcher, Layer, grid_by_inputs};
+use super::pass::{Launcher, Layer};
+use super::product::grid_by_inputs;
 use super::weights::{Planes, Projection};
 use crate::DeviceError;
 use obelysk_model::infer::int16::accelerator::Overflow;
 use obelysk_protocol::circuit::descriptor::Experts;
+
+/// Returns whether the experts of this many rows are multiplied in tiles. From about half a narrow
+/// batch for each expert, many would need a second one, and so a second read of their weights.
+pub(crate) const fn has_tiles(experts: Experts, rows: usize) -> bool {
+    2 * rows * experts.active as usize > NARROW_BATCH * experts.count as usize
+}
 
 /// A layer's mixture of experts in a forward pass.
 pub(super) struct Mixture<'a> {
@@ -38,6 +47,17 @@ impl Mixture<'_> {
         self.launcher.workspace.row_count * self.experts.active as usize
     }
 
+    /// Returns the routes of a batch.
+    fn batch_size(&self) -> usize {
+        let allows_tiles =
+            self.launcher.gpu.info().has_tensor_cores() && !self.layout.channels.is_empty();
+        if allows_tiles && has_tiles(self.experts, self.launcher.workspace.row_count) {
+            WIDE_COLUMNS
+        } else {
+            NARROW_BATCH
+        }
+    }
+
     fn route(&self, router: Projection, norm: Address) -> Result<(), DeviceError> {
         let launcher = self.launcher;
         let work = launcher.workspace;
@@ -63,6 +83,7 @@ impl Mixture<'_> {
                 &u8::from(self.experts.scales_input),
                 &self.experts.logit_shift,
                 &launcher.table_buffer.at(launcher.tables.exponentials),
+                &self.batch_size(),
                 &launcher.at(work.routing.routes),
                 &launcher.at(work.routing.counts),
                 &launcher.at(work.routing.queues),
@@ -76,11 +97,24 @@ impl Mixture<'_> {
         let work = launcher.workspace;
         // Only the last batch of each used expert can be short.
         let used = self.route_count().min(self.experts.count as usize);
-        let max_batches = used + (self.route_count() - used) / EXPERT_BATCH;
-        let blocks = planes.outputs.div_ceil(WARP_OUTPUTS) * max_batches;
+        let max_batches = used + (self.route_count() - used) / self.batch_size();
+        let (kernel, grid) = if self.batch_size() == NARROW_BATCH {
+            let blocks = planes.outputs.div_ceil(WARP_OUTPUTS) * max_batches;
+            (
+                "multiply_experts",
+                grid_by_inputs(planes, blocks, limbs * NARROW_BATCH),
+            )
+        } else {
+            let grid = Grid {
+                blocks: planes.outputs.div_ceil(TILE_LINES) * max_batches,
+                threads: BLOCK_THREADS,
+                shared_bytes: MATMUL_SHARED_BYTES,
+            };
+            ("multiply_expert_tiles", grid)
+        };
         launcher.launch(
-            "multiply_experts",
-            grid_by_inputs(planes, blocks, limbs * EXPERT_BATCH),
+            kernel,
+            grid,
             &[
                 &self.layer.weights.at(planes.offset),
                 &planes.outputs,

@@ -27,6 +27,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 /// The memory bandwidth of a device that reports none: that of an H100.
 const DEFAULT_MEMORY_BYTES_PER_SECOND: f64 = 3.35e12;
+/// Its multiprocessors.
+const DEFAULT_MULTIPROCESSORS: usize = 132;
 
 /// A GPU on which models generate. Clones share the kernels and the memory limit.
 #[derive(Clone)]
@@ -41,6 +43,7 @@ pub struct GenerationGpu {
     driver: Arc<dyn Driver>,
     live: Arc<LiveBuffers>,
     memory_bytes_per_second: f64,
+    multiprocessors: usize,
     /// Whether the device computes, and so can be compared with the CPU.
     is_checked: bool,
     /// The device's properties, with generation's limit as the budget.
@@ -74,6 +77,7 @@ impl GenerationGpu {
             memory_bytes_per_second: device
                 .memory_bytes_per_second()
                 .unwrap_or(DEFAULT_MEMORY_BYTES_PER_SECOND),
+            multiprocessors: device.multiprocessors().unwrap_or(DEFAULT_MULTIPROCESSORS),
             is_checked: true,
             info: device.facts(),
             driver: Arc::new(DeviceDriver::new(device)),
@@ -128,6 +132,10 @@ impl GenerationGpu {
     #[must_use]
     pub const fn memory_bytes_per_second(&self) -> f64 {
         self.memory_bytes_per_second
+    }
+
+    pub(super) const fn multiprocessors(&self) -> usize {
+        self.multiprocessors
     }
 
     /// Waits for generation's work on this GPU.
@@ -288,7 +296,7 @@ impl Address {
 
 /// The size of a launch.
 #[derive(Clone, Copy)]
-pub(super) struct Grid {
+pub(crate) struct Grid {
     pub blocks: usize,
     pub threads: usize,
     pub shared_bytes: usize,

@@ -3,10 +3,11 @@
 //! Every offset and every launch of a pass depends only on its [`PassShape`]. All else that changes
 //! from token to token is in the upload, so that a pass can be replayed as a graph.
 
+use super::attention::{QueryTile, TileShape, query_tiles, stored_logits};
 use super::delta::RunLayout;
 use super::gpu::Buffer;
-use super::kernels::PAGE_POSITIONS;
 use super::layout::{Offsets, layers_of, stride};
+use super::product::MAX_SHARES;
 use super::rank::Caches;
 use super::state;
 use bytemuck::{Pod, Zeroable};
@@ -49,28 +50,33 @@ pub(super) struct PartialPass<'a> {
 }
 
 impl PartialPass<'_> {
-    pub(crate) fn shape(&self) -> PassShape {
-        let longest_context = self.contexts().max().unwrap_or(0);
-        let pages = longest_context.div_ceil(PAGE_POSITIONS);
+    pub(crate) fn shape(&self, model: &Int16Model) -> PassShape {
+        // A growing context needs a new graph only when it doubles.
+        let round_up = |pages: usize| {
+            if self.row_count <= MAX_GRAPH_ROWS {
+                pages.next_power_of_two()
+            } else {
+                pages
+            }
+        };
+        let tiles = query_tiles(self.rows, model.order().group());
+        let tiles = tiles.map(|tiles| TileShape::of(&tiles, round_up));
         PassShape {
             segments: self.segments.clone(),
             rows: self.row_count,
             sequences: self.caches().len(),
             requests: self.requests.len(),
-            // A growing context then needs a new graph only when it doubles.
-            pages: if self.row_count <= MAX_GRAPH_ROWS {
-                pages.next_power_of_two()
-            } else {
-                pages
-            },
+            pages: tiles[0].pages.max(tiles[1].pages),
+            tiles,
             has_host_input: matches!(self.input, Input::Host(_)),
             saved: self.saved.clone(),
         }
     }
 
-    /// Returns the number of positions that all rows attend to, not counting windows.
+    /// Returns the number of logits that all rows store for one query head.
     pub(crate) fn positions(&self) -> usize {
-        self.contexts().sum()
+        let positions = self.rows.iter().map(|row| row.position as usize);
+        positions.map(stored_logits).sum()
     }
 
     /// Returns the indices of the requests in the order of the head's rows. Those that want logits
@@ -84,10 +90,6 @@ impl PartialPass<'_> {
     /// Returns the number of requests that want logits.
     pub(crate) fn logit_rows(&self) -> usize {
         self.requests.iter().filter(|it| it.wants_logits).count()
-    }
-
-    fn contexts(&self) -> impl Iterator<Item = usize> {
-        self.rows.iter().map(|row| row.position as usize + 1)
     }
 
     /// Returns the rows' caches, in their order in the page table.
@@ -107,6 +109,8 @@ pub(super) struct PassShape {
     pub requests: usize,
     /// The entries of the page table for each sequence, which no context exceeds.
     pub pages: usize,
+    /// The tiles of queries of each kind.
+    pub tiles: [TileShape; 2],
     pub has_host_input: bool,
     pub saved: Vec<usize>,
 }
@@ -123,9 +127,10 @@ impl PassShape {
             self.rows as u64,
             self.sequences as u64,
             self.requests as u64,
-            self.pages as u64,
             self.has_host_input.into(),
         ];
+        let tiles = self.tiles.map(|it| [it.count, it.queries, it.pages]);
+        key.extend(tiles.as_flattened().iter().map(|&size| size as u64));
         key.extend(self.saved.iter().map(|&segment| segment as u64));
         (self.rows <= MAX_GRAPH_ROWS).then_some(key)
     }
@@ -135,11 +140,11 @@ impl PassShape {
 #[derive(Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 struct KernelRow {
-    earlier_positions: u64,
     first_page: u32,
     position: u32,
     rotary_position: u32,
     is_padding: u32,
+    end: u32,
 }
 
 /// The offsets of the arrays at the start of a workspace, which are the same on all GPUs.
@@ -153,6 +158,8 @@ pub(super) struct InputLayout<'a> {
     /// The token ids or the residual stream, if they come from the host.
     pub input: Option<usize>,
     pub rows: usize,
+    /// The tiles of queries of each kind.
+    pub tiles: [usize; 2],
     /// The addresses of the pages of all the rows' caches.
     pub pages: usize,
     /// The places of the rows' records, if any layer is a delta slice.
@@ -161,6 +168,8 @@ pub(super) struct InputLayout<'a> {
     pub rotations: BTreeMap<Vec<u64>, usize>,
     /// `counts` in `kernels/generation/experts.cu`.
     pub expert_counts: usize,
+    /// `arrivals` in `kernels/generation/multiply.cu`.
+    pub arrivals: usize,
     /// This and the other arrays of requests are in the [head's order](PartialPass::head_order).
     pub requested_rows: usize,
     pub noise: usize,
@@ -197,9 +206,11 @@ impl<'a> InputLayout<'a> {
         Self {
             input: (shape.has_host_input).then(|| offsets.add::<i32>(shape.rows * input_width)),
             rows: offsets.add::<KernelRow>(shape.rows),
+            tiles: shape.tiles.map(|it| offsets.add::<QueryTile>(it.count)),
             pages: offsets.add::<u64>(shape.sequences * shape.pages),
             runs: has_records.then(|| RunLayout::new(&mut offsets, &shape)),
             expert_counts: offsets.add::<u32>(1 + most_experts.unwrap_or(0)),
+            arrivals: offsets.add::<u32>(MAX_SHARES),
             requested_rows: offsets.add::<u32>(shape.requests),
             noise: offsets.add::<[u32; 6]>(shape.requests),
             wants_logits: offsets.add::<u32>(shape.requests),
@@ -225,21 +236,7 @@ impl<'a> InputLayout<'a> {
                 write(&mut upload, offset, input);
             }
         }
-        let caches = pass.caches();
-        let mut earlier_positions = 0;
-        let mut rows = Vec::with_capacity(pass.rows.len());
-        for row in pass.rows {
-            let sequence = caches.partition_point(|&cache| cache < row.cache);
-            rows.push(KernelRow {
-                earlier_positions,
-                first_page: (sequence * self.shape.pages) as u32,
-                position: row.position,
-                rotary_position: row.rotary_position,
-                is_padding: row.is_padding.into(),
-            });
-            earlier_positions += u64::from(row.position) + 1;
-        }
-        write(&mut upload, self.rows, &rows);
+        self.encode_rows(model, pass, &mut upload);
         for (frequencies, &offset) in &self.rotations {
             write(
                 &mut upload,
@@ -261,6 +258,33 @@ impl<'a> InputLayout<'a> {
         write(&mut upload, self.wants_logits, &wants_logits);
         write(&mut upload, self.best_tokens, &vec![u64::MAX; noise.len()]);
         upload
+    }
+
+    /// Writes the rows, and the tiles of their queries.
+    fn encode_rows(&self, model: &Int16Model, pass: &PartialPass<'_>, upload: &mut [u8]) {
+        let caches = pass.caches();
+        let sequence = |row: &Row| caches.partition_point(|&cache| cache < row.cache);
+        let mut ends = vec![0; caches.len()];
+        for row in pass.rows {
+            let end = &mut ends[sequence(row)];
+            *end = (row.position + 1).max(*end);
+        }
+        let kernel_row = |row: &Row| KernelRow {
+            first_page: (sequence(row) * self.shape.pages) as u32,
+            position: row.position,
+            rotary_position: row.rotary_position,
+            is_padding: row.is_padding.into(),
+            end: ends[sequence(row)],
+        };
+        let rows: Vec<KernelRow> = pass.rows.iter().map(kernel_row).collect();
+        write(upload, self.rows, &rows);
+        let group = model.order().group();
+        for (mut tiles, offset) in query_tiles(pass.rows, group).into_iter().zip(self.tiles) {
+            for tile in &mut tiles {
+                tile.first_page = rows[tile.first_query as usize / group].first_page;
+            }
+            write(upload, offset, &tiles);
+        }
     }
 
     /// Returns a copy of an upload with the page table of one GPU, whose `caches` must have the

@@ -2,28 +2,31 @@
 //! code that launches them.
 
 use super::delta::function_offsets;
-use crate::source::{ParamKind, declarations};
+use crate::source::{KernelFile, ParamKind, assemble, declarations, kernel_files};
 use obelysk_protocol::circuit::descriptor::{DeltaRule, Experts, PostNorm, QkNorm, SoftCap};
 use obelysk_protocol::circuit::exp_tables;
 use obelysk_protocol::circuit::int16::{
-    EXACT, INDEX, LOGIT_LOW_LOG, SIGMA, WEIGHTED_FRACTION_LOG, delta, reciprocals,
+    EXACT, INDEX, LOGIT_LOW_LOG, Mass, SIGMA, WEIGHTED_FRACTION_LOG, delta, reciprocals,
 };
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 /// Files in the order in which they are compiled.
-const FILES: [&str; 11] = [
-    include_str!("../../kernels/prelude.cuh"),
-    include_str!("../../kernels/tensor.cuh"),
-    include_str!("../../kernels/noise.cuh"),
-    include_str!("../../kernels/normaliser.cuh"),
-    include_str!("../../kernels/generation/common.cuh"),
-    include_str!("../../kernels/generation/multiply.cu"),
-    include_str!("../../kernels/generation/stream.cu"),
-    include_str!("../../kernels/generation/attention.cu"),
-    include_str!("../../kernels/generation/norms.cu"),
-    include_str!("../../kernels/generation/experts.cu"),
-    include_str!("../../kernels/generation/delta.cu"),
+const FILES: &[KernelFile] = kernel_files![
+    "prelude.cuh",
+    "tensor.cuh",
+    "matmul.cuh",
+    "noise.cuh",
+    "normaliser.cuh",
+    "generation/common.cuh",
+    "generation/tile.cuh",
+    "generation/softmax.cuh",
+    "generation/multiply.cu",
+    "generation/stream.cu",
+    "generation/attention.cu",
+    "generation/norms.cu",
+    "generation/experts.cu",
+    "generation/delta.cu",
 ];
 
 /// Threads in a warp.
@@ -45,30 +48,32 @@ pub(crate) const WARP_OUTPUTS: usize = 32;
 pub(super) const PARTIAL_SUM_STRIDE: usize = WARP_OUTPUTS + 4;
 /// Columns of a block of `multiply_narrow`: those of one tensor core instruction.
 pub(crate) const NARROW_COLUMNS: usize = 8;
-/// Columns of a block of `multiply_wide`: as many as fit a warp's registers.
-pub(crate) const WIDE_COLUMNS: usize = 32;
-/// Outputs of a block of `multiply_tiled`.
-pub(crate) const TILE_OUTPUTS: usize = 128;
-/// Columns of a block of `multiply_tiled`.
-pub(crate) const TILE_COLUMNS: usize = 64;
-/// Most columns that are multiplied without tiles. With fewer than three tiles across, the
-/// projections into the stream of an 8B model would leave half of a large GPU idle.
-pub(crate) const MAX_UNTILED_COLUMNS: usize = 2 * TILE_COLUMNS;
+/// Columns of a tile of `multiply_wide`, and routes of a batch of `multiply_expert_tiles`.
+pub(crate) const WIDE_COLUMNS: usize = 64;
+/// Columns of a tile of `multiply_tiled`.
+pub(crate) const TILE_COLUMNS: usize = 128;
+/// Outputs, keys or channels of values in a tile.
+pub(crate) const TILE_LINES: usize = 128;
+/// Shared memory of a block that multiplies with `matmul.cuh`.
+pub(super) const MATMUL_SHARED_BYTES: usize = 48 << 10;
 /// Outputs and columns of a warp of `multiply_plain`.
 pub(super) const PLAIN_SIDE: usize = 4;
-/// Positions in a page of a KV cache. A block of attention handles one page of one KV head, so a
-/// thousand tokens of one sequence already fill a large GPU.
-pub(crate) const PAGE_POSITIONS: usize = 64;
-/// Query heads that share one read of the cache. No common model has a larger group.
-pub(super) const HEADS_AT_ONCE: usize = 8;
-/// Query heads of a block of attention if a pass has too few pages to fill a GPU.
-const FEW_HEADS: usize = 2;
-/// Most blocks among which such heads are divided: four for each multiprocessor of a large GPU.
-const MAX_DIVIDED_BLOCKS: usize = 512;
-/// Channels of the queries that are in shared memory at a time.
-pub(super) const SHARED_CHANNELS: usize = 128;
-/// Routes that share one read of their expert's weights.
-pub(crate) const EXPERT_BATCH: usize = NARROW_COLUMNS;
+/// Positions in a page of a KV cache: one step of the product with its values.
+pub(crate) const PAGE_POSITIONS: usize = STEP_INPUTS;
+/// Queries of a tile of `decode_logits`: a group of heads for each of a few draft tokens.
+pub(super) const DECODE_QUERIES: usize = 32;
+/// Queries of a tile of `prefill_logits`.
+pub(super) const PREFILL_QUERIES: usize = 128;
+/// Most pages of a block of attention, at which the sums of fine attention still fit 32 bits.
+pub(super) const MAX_PAGE_SHARE: usize = 32;
+/// Runs of four logits that a thread of the softmax holds in its registers.
+pub(super) const HELD_QUADS: usize = 8;
+/// The same for a short row, or a pass with few rows.
+pub(super) const FEW_QUADS: usize = 2;
+/// Bits of the weight in an entry of a table of exponentials; see `softmax.cuh`.
+const WEIGHT_BITS: usize = Mass::Fine.log() + 1;
+/// Routes that share one read of their expert's weights in `multiply_experts`.
+pub(crate) const NARROW_BATCH: usize = NARROW_COLUMNS;
 /// Bits of each word in which GPUs add up a 64-bit sum of squares. The spare bits take the carries
 /// of up to 1,024 GPUs.
 const SQUARE_LIMB_BITS: usize = 22;
@@ -87,14 +92,9 @@ pub(super) const CHUNK_MEMORY_BYTES: usize =
 // `route_rows` has a thread for each expert.
 const _: () = assert!(Experts::MAX_COUNT as usize <= BLOCK_THREADS);
 
-/// Returns how many of a group's query heads one block of attention takes, in a pass that reads
-/// this many pages of KV heads. Small blocks finish sooner, but each reads its page again.
-pub(crate) fn block_heads(group: usize, pages: usize) -> usize {
-    if pages * group.div_ceil(FEW_HEADS) <= MAX_DIVIDED_BLOCKS {
-        group.min(FEW_HEADS)
-    } else {
-        group
-    }
+/// Returns the shared memory of a `Tile` in `tile.cuh`: two stages of `depth` steps.
+pub(super) const fn tile_shared_bytes(columns: usize, depth: usize) -> usize {
+    2 * depth * columns * STEP_INPUTS * size_of::<i16>()
 }
 
 /// Returns the source of the generation kernels as one string.
@@ -103,20 +103,24 @@ pub fn text() -> &'static str {
     static TEXT: OnceLock<String> = OnceLock::new();
     TEXT.get_or_init(|| {
         let constants = [
+            ("BLOCK_THREADS", BLOCK_THREADS),
             ("STEP_INPUTS", STEP_INPUTS),
             ("WARP_OUTPUTS", WARP_OUTPUTS),
             ("PARTIAL_SUM_STRIDE", PARTIAL_SUM_STRIDE),
             ("NARROW_COLUMNS", NARROW_COLUMNS),
             ("WIDE_COLUMNS", WIDE_COLUMNS),
-            ("TILE_OUTPUTS", TILE_OUTPUTS),
+            ("TILE_LINES", TILE_LINES),
+            ("MATMUL_SHARED_BYTES", MATMUL_SHARED_BYTES),
             ("TILE_COLUMNS", TILE_COLUMNS),
             ("PLAIN_SIDE", PLAIN_SIDE),
             ("PAGE_POSITIONS", PAGE_POSITIONS),
-            ("HEADS_AT_ONCE", HEADS_AT_ONCE),
-            ("FEW_HEADS", FEW_HEADS),
-            ("ELEMENTS_PER_THREAD", ELEMENTS_PER_THREAD),
-            ("SHARED_CHANNELS", SHARED_CHANNELS),
-            ("EXPERT_BATCH", EXPERT_BATCH),
+            ("DECODE_QUERIES", DECODE_QUERIES),
+            ("PREFILL_QUERIES", PREFILL_QUERIES),
+            ("MAX_PAGE_SHARE", MAX_PAGE_SHARE),
+            ("HELD_QUADS", HELD_QUADS),
+            ("FEW_QUADS", FEW_QUADS),
+            ("WEIGHT_BITS", WEIGHT_BITS),
+            ("NARROW_BATCH", NARROW_BATCH),
             ("SQUARE_LIMB_BITS", SQUARE_LIMB_BITS),
             ("SQUARE_LIMBS", SQUARE_LIMBS),
             ("CAP_POINTS", CAP_POINTS),
@@ -151,7 +155,7 @@ pub fn text() -> &'static str {
         let definitions: Vec<String> = (constants.into_iter().chain(function_offsets()))
             .map(|(name, value)| format!("#define {name} {value}"))
             .collect();
-        format!("{}\n{}", definitions.join("\n"), FILES.join("\n"))
+        format!("{}\n{}", definitions.join("\n"), assemble(FILES))
     })
 }
 

@@ -21,7 +21,7 @@ pub(super) struct Dimensions {
     pub group: usize,
     pub query_heads: usize,
     pub head_dim: usize,
-    /// The channels of a head in the KV cache: whole vectors.
+    /// The channels of a head in the KV cache: whole vectors of either byte.
     pub padded_dim: usize,
 }
 
@@ -40,7 +40,7 @@ impl Dimensions {
             group,
             query_heads: kv_heads.len() * group,
             head_dim,
-            padded_dim: head_dim.next_multiple_of(VECTOR_BYTES / size_of::<i16>()),
+            padded_dim: head_dim.next_multiple_of(VECTOR_BYTES),
         }
     }
 

@@ -7,12 +7,13 @@
 //! [`Parallelism`]. The kernels are a module of their own, which is compiled and checked against
 //! the CPU when a [`GenerationGpu`] is first used.
 
+pub(crate) mod attention;
 mod cache_transfer;
 mod check;
 mod choice;
 pub(crate) mod delta;
 mod driver;
-mod experts;
+pub(crate) mod experts;
 mod generator;
 pub(crate) mod gpu;
 mod inputs;
@@ -25,6 +26,7 @@ pub(crate) mod overflow;
 mod part;
 mod pass;
 mod placement;
+pub(crate) mod product;
 mod rank;
 pub(crate) mod resident;
 mod slice;

@@ -236,7 +236,7 @@ impl Part {
         let records = self.recurrent.plan(pass.rows, &mut |rank, bytes| {
             self.weights.allocate(&self.ranks[rank].gpu, bytes, start)
         })?;
-        let inputs = InputLayout::new(model, pass.shape());
+        let inputs = InputLayout::new(model, pass.shape(model));
         let upload = inputs.encode(model, pass);
         let layouts: Vec<Workspace<'_>> = (self.ranks.iter())
             .map(|rank| Workspace::new(model, rank.slice, &inputs, pass.positions()))

@@ -8,18 +8,14 @@ mod dense_block;
 
 use super::delta::RecordLayout;
 use super::experts::Mixture;
-use super::gpu::{Address, Buffer, GenerationGpu, Grid, KernelArg, block_threads};
-use super::kernels::{
-    BLOCK_THREADS, HEADS_AT_ONCE, MAX_UNTILED_COLUMNS, NARROW_COLUMNS, PAGE_POSITIONS,
-    PARTIAL_SUM_STRIDE, PLAIN_SIDE, SHARED_CHANNELS, SQUARE_LIMBS, STEP_INPUTS, TILE_COLUMNS,
-    TILE_OUTPUTS, WARP, WARP_OUTPUTS, WIDE_COLUMNS, block_heads,
-};
+use super::gpu::{Address, Buffer, GenerationGpu, Grid, KernelArg};
+use super::kernels::SQUARE_LIMBS;
 use super::layer_weights::{AttentionLayout, BranchLayout, FeedForwardLayout, LayerLayout};
 use super::layout::{Dimensions, stride};
 use super::output_gate::Mix;
 use super::overflow;
 use super::slice::TOKENS_PER_THREAD;
-use super::weights::{EmbeddingLayout, HeadLayout, Planes, SegmentArrays, SegmentLayout, Tables};
+use super::weights::{EmbeddingLayout, HeadLayout, SegmentArrays, SegmentLayout, Tables};
 use super::workspace::Workspace;
 use crate::DeviceError;
 use obelysk_model::infer::int16::accelerator::Overflow;
@@ -54,7 +50,7 @@ pub(super) struct Layer<'a> {
     pub spec: &'a Int16Layer,
     pub weights: &'a Buffer,
     /// The layer's place in the pages of KV caches.
-    cache_layer: usize,
+    pub cache_layer: usize,
 }
 
 /// The addition of a branch's output to the stream, and the norm that follows it.
@@ -360,62 +356,6 @@ impl Launcher<'_> {
         )
     }
 
-    /// Multiplies `digits` by a matrix, into the workspace's accumulators.
-    pub(crate) fn multiply(
-        &self,
-        weights: &Buffer,
-        planes: Planes,
-        digits: Address,
-        columns: usize,
-    ) -> Result<(), DeviceError> {
-        let out = self.at(self.workspace.accumulators);
-        self.multiply_into(weights, planes, digits, columns, out)
-    }
-
-    pub(crate) fn multiply_into(
-        &self,
-        weights: &Buffer,
-        planes: Planes,
-        digits: Address,
-        columns: usize,
-        out: Address,
-    ) -> Result<(), DeviceError> {
-        let blocks = |block_outputs: usize, block_columns: usize| {
-            planes.outputs.div_ceil(block_outputs) * columns.div_ceil(block_columns)
-        };
-        let by_inputs = |block_columns: usize| {
-            grid_by_inputs(planes, blocks(WARP_OUTPUTS, block_columns), block_columns)
-        };
-        let (kernel, grid) = if !self.gpu.info().has_tensor_cores() {
-            let threads = blocks(PLAIN_SIDE, PLAIN_SIDE) * WARP;
-            ("multiply_plain", Grid::for_elements(threads))
-        } else if columns <= NARROW_COLUMNS {
-            ("multiply_narrow", by_inputs(NARROW_COLUMNS))
-        } else if columns <= MAX_UNTILED_COLUMNS {
-            ("multiply_wide", by_inputs(WIDE_COLUMNS))
-        } else {
-            let step_bytes = (TILE_OUTPUTS + TILE_COLUMNS) * STEP_INPUTS * size_of::<i16>();
-            let grid = Grid {
-                blocks: blocks(TILE_OUTPUTS, TILE_COLUMNS),
-                threads: BLOCK_THREADS,
-                shared_bytes: 2 * step_bytes,
-            };
-            ("multiply_tiled", grid)
-        };
-        self.launch(
-            kernel,
-            grid,
-            &[
-                &weights.at(planes.offset),
-                &planes.outputs,
-                &planes.stride,
-                &digits,
-                &columns,
-                &out,
-            ],
-        )
-    }
-
     fn normalise_latents(&self, latents: Latents) -> Result<(), DeviceError> {
         let [queries, keys_and_values, _] = latents.parts();
         self.launch(
@@ -494,102 +434,6 @@ impl Launcher<'_> {
         )?;
         self.gpu.all_reduce(squares, sums * SQUARE_LIMBS)?;
         Ok(squares)
-    }
-
-    fn store_heads(&self, layer: &Layer<'_>, bias: Address) -> Result<(), DeviceError> {
-        let frequencies = layer.spec.frequencies(self.model);
-        let rotations = self.workspace.inputs.rotations.get(frequencies).copied();
-        let work = self.workspace;
-        let count = work.row_count * self.size.all_heads() * self.size.padded_dim;
-        self.launch(
-            "store_heads",
-            Grid::for_elements(count),
-            &[
-                &self.at(work.accumulators),
-                &bias,
-                &self.table_buffer.at(self.tables.head_sources),
-                &self.buffer.at_or_null(rotations),
-                &self.at(work.inputs.rows),
-                &self.at(work.inputs.pages),
-                &self.size.kv_heads,
-                &self.size.group,
-                &self.size.padded_dim,
-                &layer.cache_layer,
-                &self.size.head_dim,
-                &count,
-                &self.at(work.queries),
-                &self.at(work.mix),
-                &self.low_mix(layer),
-            ],
-        )
-    }
-
-    /// Returns the array for the low bits of the weighted sums, or null if the layer has none.
-    fn low_mix(&self, layer: &Layer<'_>) -> Address {
-        let is_fine = layer.spec.features.fine_attention;
-        (self.buffer).at_or_null(is_fine.then_some(self.workspace.low_mix))
-    }
-
-    /// Computes the attention output of all rows from their queries and caches.
-    fn attend(&self, layer: &Layer<'_>, layout: &AttentionLayout) -> Result<(), DeviceError> {
-        let spec = layer.spec;
-        let cap = layer.weights.at_or_null(layout.cap.map(|cap| cap.offset));
-        let work = self.workspace;
-        let pages = work.inputs.shape.pages;
-        let visible = match spec.window as usize {
-            0 => pages * PAGE_POSITIONS,
-            window => window.min(pages * PAGE_POSITIONS),
-        };
-        // A window may begin in the middle of a page.
-        let pages_per_row = (visible.div_ceil(PAGE_POSITIONS) + 1).min(pages);
-        let page_count = work.row_count * pages_per_row * self.size.kv_heads;
-        let block_heads = block_heads(self.size.group, page_count);
-        let page_grid = Grid {
-            blocks: page_count * self.size.group.div_ceil(block_heads),
-            threads: PAGE_POSITIONS,
-            shared_bytes: SHARED_CHANNELS.max(PAGE_POSITIONS) * HEADS_AT_ONCE * size_of::<u32>(),
-        };
-        let rows = self.at(work.inputs.rows);
-        let scores = self.at(work.scores);
-        let page_args: [&dyn KernelArg; 9] = [
-            &rows,
-            &self.at(work.inputs.pages),
-            &self.size.kv_heads,
-            &self.size.group,
-            &self.size.padded_dim,
-            &layer.cache_layer,
-            &spec.window,
-            &pages_per_row,
-            &block_heads,
-        ];
-        let for_pages = |kernel, args: &[&dyn KernelArg]| {
-            self.launch(kernel, page_grid, &[&page_args, args].concat())
-        };
-        for_pages(
-            "attention_logits",
-            &[&self.at(work.queries), &cap, &spec.score_shift, &scores],
-        )?;
-        let exponentials = if spec.features.fine_attention {
-            self.tables.fine_exponentials
-        } else {
-            self.tables.exponentials
-        };
-        self.launch(
-            "attention_weights",
-            Grid::for_reductions(work.row_count * self.size.query_heads, visible),
-            &[
-                &rows,
-                &self.size.query_heads,
-                &spec.window,
-                &layer.weights.at_or_null(layout.sinks),
-                &self.table_buffer.at(exponentials),
-                &scores,
-            ],
-        )?;
-        for_pages(
-            "attention_mix",
-            &[&scores, &self.at(work.mix), &self.low_mix(layer)],
-        )
     }
 
     fn activate(&self, layer: &Layer<'_>, layout: &FeedForwardLayout) -> Result<(), DeviceError> {
@@ -734,15 +578,5 @@ impl Launcher<'_> {
                 &self.at(work.inputs.best_tokens),
             ],
         )
-    }
-}
-
-/// Returns the grid of a matrix product whose warps divide the inputs.
-pub(super) fn grid_by_inputs(planes: Planes, blocks: usize, block_columns: usize) -> Grid {
-    let threads = block_threads(planes.stride / STEP_INPUTS * WARP);
-    Grid {
-        blocks,
-        threads,
-        shared_bytes: threads / WARP * block_columns * PARTIAL_SUM_STRIDE * size_of::<u32>(),
     }
 }

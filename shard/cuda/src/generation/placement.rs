@@ -1,6 +1,7 @@
 //! Divides a model among GPUs, by slices of every layer or by whole layers, and says what each GPU
 //! then holds. All of this is arithmetic on the descriptor, so it needs no GPU.
 
+use super::attention::{TileKind, TileShape};
 use super::delta::RecordLayout;
 use super::inputs::{InputLayout, MAX_GRAPH_ROWS, PassShape};
 use super::kernels::PAGE_POSITIONS;
@@ -136,20 +137,23 @@ impl Share {
         }
         let sequences = rows.min(MAX_GRAPH_ROWS);
         let has_head = self.segments.end > model.layers.len() + 1;
+        let size = Dimensions::of(model, self.slice);
+        let pages = context.div_ceil(PAGE_POSITIONS).next_power_of_two();
         let shape = PassShape {
             segments: self.segments(),
             rows,
             sequences,
             requests: if has_head { sequences } else { 0 },
-            pages: context.div_ceil(PAGE_POSITIONS).next_power_of_two(),
+            pages,
+            tiles: TileKind::ALL.map(|kind| TileShape::largest(kind, rows, size.group, pages)),
             has_host_input: true,
             saved: self.segments().collect(),
         };
         let inputs = InputLayout::new(model, shape);
-        let size = Dimensions::of(model, self.slice);
         let mut tables = Upload::default();
         Tables::new(size, &HeadChannels::new(model, size), &mut tables);
-        let workspace = Workspace::new(model, self.slice, &inputs, rows * context);
+        let positions = rows * context.next_multiple_of(PAGE_POSITIONS);
+        let workspace = Workspace::new(model, self.slice, &inputs, positions);
         workspace.bytes_with_slack() + tables.bytes.len()
     }
 }

@@ -67,6 +67,7 @@ impl Rank {
     }
 
     /// Copies the first `positions` entries of a cache to `to`, which must have the pages for them.
+    /// No row uses a later position before it has written it, so whole pages are copied.
     pub(crate) fn copy_cache(
         &self,
         from: CacheId,
@@ -74,14 +75,15 @@ impl Rank {
         positions: usize,
     ) -> Result<(), DeviceError> {
         if let Some(originals) = self.swapped.get(&from) {
-            // No row reads a later position before it has written it, so whole pages may be copied.
             let mut pairs = self.caches[&to].iter().zip(originals);
             return pairs.try_for_each(|(page, original)| page.upload(0, original));
         }
         let originals = self.caches.get(&from).into_iter().flatten();
-        let starts = (0..positions).step_by(PAGE_POSITIONS);
-        for ((original, page), start) in originals.zip(&self.caches[&to]).zip(starts) {
-            self.copy_page(original, page, positions - start)?;
+        let pairs = originals.zip(&self.caches[&to]);
+        let vectors = self.page_bytes / VECTOR_BYTES;
+        for (original, page) in pairs.take(positions.div_ceil(PAGE_POSITIONS)) {
+            let grid = Grid::for_elements(vectors);
+            (self.gpu).launch("copy_page", grid, &[&original.at(0), &vectors, &page.at(0)])?;
         }
         Ok(())
     }
@@ -89,46 +91,21 @@ impl Rank {
     /// Moves the first `length` entries of a cache to the host.
     pub(crate) fn swap_out(&mut self, cache: CacheId, length: usize) -> Result<(), DeviceError> {
         if self.page_bytes > 0 {
-            let starts = (0..length).step_by(PAGE_POSITIONS).enumerate();
-            let pages = starts.map(|(i, start)| self.download_page(cache, i, length - start));
+            let pages = (0..length.div_ceil(PAGE_POSITIONS)).map(|i| self.download_page(cache, i));
             self.swapped.insert(cache, pages.collect::<Result<_, _>>()?);
             self.caches.remove(&cache);
         }
         Ok(())
     }
 
-    /// Returns a page of a cache, with zeros after its first `slots` positions.
     pub(crate) fn download_page(
         &self,
         cache: CacheId,
         index: usize,
-        slots: usize,
     ) -> Result<Vec<u8>, DeviceError> {
-        if let Some(pages) = self.swapped.get(&cache) {
-            return Ok(pages[index].clone());
+        match self.swapped.get(&cache) {
+            Some(pages) => Ok(pages[index].clone()),
+            None => self.caches[&cache][index].download(0, self.page_bytes),
         }
-        let page = &self.caches[&cache][index];
-        if slots >= PAGE_POSITIONS {
-            return page.download(0, self.page_bytes);
-        }
-        let padded = self.gpu.allocate(self.page_bytes)?;
-        padded.upload(0, &vec![0u8; self.page_bytes])?;
-        self.copy_page(page, &padded, slots)?;
-        padded.download(0, self.page_bytes)
-    }
-
-    fn copy_page(&self, from: &Buffer, to: &Buffer, slots: usize) -> Result<(), DeviceError> {
-        let vectors = self.page_bytes / VECTOR_BYTES;
-        self.gpu.launch(
-            "copy_page",
-            Grid::for_elements(vectors),
-            &[
-                &from.at(0),
-                &self.size.padded_dim,
-                &slots,
-                &vectors,
-                &to.at(0),
-            ],
-        )
     }
 }

@@ -13,9 +13,9 @@ use crate::DeviceError;
 use obelysk_model::biases::Biases;
 use obelysk_model::infer::int16::decode::channel_orders;
 use obelysk_protocol::circuit::descriptor::{Bias, Int16Model, SoftCap};
-use obelysk_protocol::circuit::exp_tables;
 use obelysk_protocol::circuit::int16::{Mass, ScoreCapTable, reciprocals};
 use obelysk_protocol::circuit::sampling::gumbel_tables;
+use obelysk_shard::witness::int16::exp_entries;
 use std::ops::Range;
 
 /// A matrix in a segment's buffer: the plane of low digits, followed by that of high digits.
@@ -259,12 +259,14 @@ impl Tables {
         }
         let mut mix_sources = vec![0u32; heads.mix.places.len()];
         for (i, &input) in heads.mix.places.iter().enumerate() {
-            mix_sources[input] = (i / size.head_dim * size.padded_dim + i % size.head_dim) as u32;
+            let head = i / size.head_dim;
+            let place = head % size.group * size.kv_heads + head / size.group;
+            mix_sources[input] = (place * size.padded_dim + i % size.head_dim) as u32;
         }
         Self {
             reciprocals: upload.add(&reciprocals().1),
-            exponentials: upload.add(&exp_tables().language[0]),
-            fine_exponentials: upload.add(&Mass::Fine.exponentials()[0]),
+            exponentials: upload.add(exp_entries(Mass::Standard).packed()),
+            fine_exponentials: upload.add(exp_entries(Mass::Fine).packed()),
             gumbel: upload.add(&gumbel_tables().concat()),
             head_sources: upload.add(&head_sources),
             mix_sources: upload.add(&mix_sources),

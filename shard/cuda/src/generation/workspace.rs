@@ -4,8 +4,9 @@
 use super::delta::{DeltaSize, Scratch};
 use super::gpu::Buffer;
 use super::inputs::{DeviceState, Input, InputLayout, PartialPass};
-use super::kernels::SQUARE_LIMBS;
+use super::kernels::{SQUARE_LIMBS, STEP_INPUTS, TILE_LINES};
 use super::layout::{Dimensions, Offsets, layers_of, stride};
+use super::product::{MAX_SHARES, part_sums};
 use super::slice::Slice;
 use crate::DeviceError;
 use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
@@ -103,6 +104,9 @@ pub(super) struct Workspace<'a> {
     pub digits: usize,
     /// The output of the last matrix product. After the head, it begins with any wanted logits.
     pub accumulators: usize,
+    /// The most blocks that may share a product, and the parts of tiles that they exchange.
+    pub max_shares: usize,
+    pub parts: usize,
     /// The output of `sum_head_squares`.
     pub head_squares: usize,
     pub queries: usize,
@@ -121,7 +125,7 @@ pub(super) struct Workspace<'a> {
 }
 
 impl<'a> Workspace<'a> {
-    /// Lays out a pass whose rows attend to `positions` positions in all.
+    /// Lays out a pass whose rows store `positions` logits for each query head.
     pub(crate) fn new(
         model: &Int16Model,
         slice: Slice,
@@ -143,6 +147,9 @@ impl<'a> Workspace<'a> {
         let query_values = rows * row_sizes.head_values;
         let is_fine = inputs.layers.iter().any(|it| it.features.fine_attention);
         let has_dense_block = (inputs.layers.iter()).any(|it| it.features.dense_block.is_some());
+        // A tiny model needs no more blocks than its largest projection into the stream has steps.
+        let steps = size.width.div_ceil(TILE_LINES) * row_sizes.digits / (2 * STEP_INPUTS);
+        let max_shares = steps.clamp(1, MAX_SHARES);
         let mut offsets = Offsets {
             bytes: inputs.bytes,
         };
@@ -152,6 +159,8 @@ impl<'a> Workspace<'a> {
             input: (inputs.input).unwrap_or_else(|| offsets.add::<i32>(rows * size.width)),
             digits: offsets.add::<i16>(digits),
             accumulators: offsets.add::<i32>(accumulators),
+            max_shares,
+            parts: offsets.add::<u32>(part_sums(max_shares, (2 * rows).max(shape.requests))),
             head_squares: offsets.add::<u32>(rows * 2 * SQUARE_LIMBS),
             queries: offsets.add::<i16>(query_values),
             mix: offsets.add::<i32>(query_values),

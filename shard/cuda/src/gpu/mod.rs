@@ -2,7 +2,7 @@
 //! time: the driver and the compiler are loaded when a GPU is opened, and a missing library gives
 //! an error that says what to install.
 //!
-//! Work goes to one stream in call order, except for overlapped uploads, which have a stream of
+//! Work goes to one stream in call order, from any thread, except for overlapped uploads, which have a stream of
 //! their own. Generation has a second handle on the GPU, with a stream of the highest priority.
 //! Memory is allocated from the driver's pool, and freed in the order of the handle that allocated
 //! it. GPUs older than [`compile::MIN_ARCHITECTURE`] and allocations beyond the memory budget are
@@ -40,6 +40,7 @@ use exchange::{PeerCopy, Peers};
 use exclusion::Activity;
 use graph::GpuGraph;
 use module::Compiler;
+use obelysk_shard::kernels::InFlight;
 use queue::Queue;
 use staging::StagingRing;
 use std::path::Path;
@@ -245,7 +246,7 @@ impl Device for Gpu {
 
     fn upload(&self, memory: &GpuMemory, offset: usize, bytes: &[u8]) -> Result<(), DeviceError> {
         let address = memory.range_address("upload", offset, bytes.len())?;
-        self.queue.admit()?;
+        let _admission = self.queue.admit()?;
         if bytes.len() > QUEUED_BYTES {
             // SAFETY: the range is within the allocation, whose free comes later in this stream.
             return unsafe { self.ordered_copies.upload(address, bytes) };
@@ -369,6 +370,10 @@ impl Device for Gpu {
         self.queue.when_idle(create)?
     }
 
+    fn run_in_flight(&self, tasks: InFlight<'_>) {
+        tasks.run_on_threads();
+    }
+
     fn turns(&self) -> Option<Turns> {
         self.queue.turns()
     }
@@ -383,6 +388,12 @@ impl Device for Gpu {
         let bits = read(Attribute::CU_DEVICE_ATTRIBUTE_GLOBAL_MEMORY_BUS_WIDTH)?;
         // The bus moves data on both edges of its clock.
         Some(2.0 * kilohertz * 1e3 * bits / 8.0)
+    }
+
+    fn multiprocessors(&self) -> Option<usize> {
+        let attribute = sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT;
+        let count = self.queue.context().attribute(attribute).ok()?;
+        usize::try_from(count).ok().filter(|&count| count > 0)
     }
 
     fn connect(gpus: &[&Self]) -> Result<Box<dyn Collective>, DeviceError> {
@@ -401,7 +412,7 @@ impl Device for Gpu {
         shape: LaunchShape,
         args: &[Arg],
     ) -> Result<(), DeviceError> {
-        self.queue.admit()?;
+        let _admission = self.queue.admit()?;
         let module = module.unwrap_or(&self.kernels);
         // SAFETY: guaranteed by the caller.
         unsafe { module.launch(&self.queue.stream, kernel, shape, args) }

@@ -2,7 +2,7 @@
 
 use super::queue::Queue;
 use super::{cache, compile, driver_error};
-use crate::device::{Arg, DeviceError, LaunchShape};
+use crate::device::{Arg, DeviceError, LaunchShape, MAX_SHARED_BYTES};
 use crate::source;
 use cudarc::driver::{
     CudaFunction, CudaStream, DeviceRepr, DriverError, LaunchConfig, PushKernelArg, sys,
@@ -102,10 +102,9 @@ impl Compiler {
         };
         let module = cache::load_or_compile(&self.folder, &key, compile_image, load)?;
         let function = |kernel: &str| {
-            Ok((
-                kernel.to_owned(),
-                module.load_function(kernel).map_err(driver_error(kernel))?,
-            ))
+            let function = module.load_function(kernel).map_err(driver_error(kernel))?;
+            allow_shared_memory(&function).map_err(driver_error(kernel))?;
+            Ok((kernel.to_owned(), function))
         };
         // The driver loads a kernel only now, and not at its first launch.
         let functions = source::declarations(text).into_keys().map(function);
@@ -134,6 +133,16 @@ impl Compiler {
             _ => driver_error("loading kernels")(error),
         }
     }
+}
+
+/// Raises a kernel's limit of shared memory, which is 48 KB by default. A launch still takes only what
+/// it asks for.
+fn allow_shared_memory(function: &CudaFunction) -> Result<(), DriverError> {
+    let attribute = sys::CUfunction_attribute::CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES;
+    function.set_attribute(
+        attribute,
+        MAX_SHARED_BYTES as i32 - function.shared_size_bytes()?,
+    )
 }
 
 /// An extension field element, passed to a kernel by value.

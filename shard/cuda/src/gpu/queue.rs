@@ -12,7 +12,7 @@ use super::{driver_error, lock, memory};
 use crate::device::DeviceError;
 use cudarc::driver::{CudaContext, CudaEvent, CudaStream, DriverError, result, sys};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 /// Environment variable that changes [`DEFAULT_TIMEOUT`].
@@ -43,6 +43,8 @@ pub(super) struct Queue {
     operations: AtomicUsize,
     /// The event at the latest checkpoint.
     checkpoint: Mutex<Option<CudaEvent>>,
+    /// Held while generation is active, by the prover's thread that queues an operation.
+    admission: Mutex<()>,
 }
 
 impl Queue {
@@ -60,6 +62,7 @@ impl Queue {
             prover: None,
             operations: AtomicUsize::new(0),
             checkpoint: Mutex::new(None),
+            admission: Mutex::new(()),
         }
     }
 
@@ -74,6 +77,7 @@ impl Queue {
             prover: Some(self.prover.as_ref().unwrap_or(self).clone()),
             operations: AtomicUsize::new(0),
             checkpoint: Mutex::new(None),
+            admission: Mutex::new(()),
         })
     }
 
@@ -113,12 +117,14 @@ impl Queue {
 
     /// Like [`Self::bind`], before one operation is added to the stream. At a checkpoint, it waits
     /// until the GPU has passed the previous one. While generation is active, each of the prover's
-    /// operations is a checkpoint, and waits for the prover's turn.
-    pub(super) fn admit(&self) -> Result<(), DeviceError> {
+    /// operations is a checkpoint, and waits for the prover's turn. A thread that holds the result
+    /// until it has queued its operation keeps the others from adding theirs at the same checkpoint.
+    pub(super) fn admit(&self) -> Result<Option<MutexGuard<'_, ()>>, DeviceError> {
         self.bind()?;
         let is_prover = self.prover.is_none();
+        let admission = (is_prover && self.gate().is_active()).then(|| lock(&self.admission));
         let count = self.operations.fetch_add(1, Ordering::Relaxed) + 1;
-        if count.is_multiple_of(CHECKPOINT_INTERVAL) || (is_prover && self.gate().is_active()) {
+        if count.is_multiple_of(CHECKPOINT_INTERVAL) || admission.is_some() {
             let event = record(&self.stream)?;
             let previous = lock(&self.checkpoint).replace(event);
             previous.map_or(Ok(()), |event| self.wait(&event))?;
@@ -126,7 +132,7 @@ impl Queue {
         if is_prover {
             self.gate().admit_prover();
         }
-        Ok(())
+        Ok(admission)
     }
 
     /// Records a timing event after the work that is in the stream now.

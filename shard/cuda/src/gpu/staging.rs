@@ -1,75 +1,76 @@
 //! Copies between host and GPU through a ring of pinned buffers. The GPU reads and writes pinned
 //! memory directly, so the host fills one buffer while another is on its way, and the copy calls
 //! never block. The caller's memory is not used after a call has returned, even after a timeout.
+//!
+//! A copy locks only the buffers that it uses, so a thread that waits for a download holds up no other.
 
 use super::queue::Queue;
 use super::{driver_error, lock};
 use crate::device::DeviceError;
 use cudarc::driver::{CudaEvent, CudaStream, result, sys};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// Size of one buffer. Its copy takes about a hundred times as long as the calls that queue it.
-const BUFFER_BYTES: usize = 4 << 20;
+/// Size of one buffer. Its copy takes about fifty times as long as the calls that queue it.
+const BUFFER_BYTES: usize = 2 << 20;
 /// Number of buffers. Pinned memory cannot be paged out, so a ring is no larger than it must be to
-/// keep the bus busy.
-const BUFFER_COUNT: usize = 4;
+/// keep the bus busy, and to give each span in flight a buffer.
+const BUFFER_COUNT: usize = 8;
 
 /// A ring of pinned buffers whose copies run on one stream.
 pub(super) struct StagingRing {
     queue: Arc<Queue>,
     pub(super) stream: Arc<CudaStream>,
-    buffers: Mutex<Buffers>,
+    /// The buffers, which are laid end to end in one allocation.
+    buffers: Vec<Mutex<Buffer>>,
+    /// Counts the buffers that were tried, so that they are used in turn.
+    next: AtomicUsize,
 }
 
-struct Buffers {
-    /// The start of the buffers, which are laid end to end.
-    start: *mut u8,
-    /// For each buffer, the event that follows its latest copy.
-    copied: Vec<CudaEvent>,
-    /// The buffer that the next copy uses.
-    next: usize,
+struct Buffer {
+    address: *mut u8,
+    /// The event that follows the buffer's latest copy.
+    copied: CudaEvent,
 }
 
-// SAFETY: the value owns the pinned memory, which any thread may use.
-unsafe impl Send for Buffers {}
-
-impl Buffers {
-    /// Returns the index of the buffer that has been unused for longest.
-    fn take_next(&mut self) -> usize {
-        let index = self.next;
-        self.next = (index + 1) % BUFFER_COUNT;
-        index
-    }
-
-    fn address(&self, index: usize) -> *mut u8 {
-        self.start.wrapping_add(index * BUFFER_BYTES)
-    }
-}
+// SAFETY: the value owns its part of the pinned memory, which any thread may use.
+unsafe impl Send for Buffer {}
 
 impl StagingRing {
     pub(super) fn new(queue: &Arc<Queue>, stream: Arc<CudaStream>) -> Result<Self, DeviceError> {
         let failed = driver_error("allocating pinned host memory");
-        let copied = (0..BUFFER_COUNT)
+        let events: Vec<_> = (0..BUFFER_COUNT)
             .map(|_| queue.context().new_event(None))
             .collect::<Result<_, _>>()
             .map_err(&failed)?;
         // SAFETY: creating the events bound the context. Each buffer is written before it is read,
         // and only `Drop` frees the memory.
         let start = unsafe { result::malloc_host(BUFFER_COUNT * BUFFER_BYTES, 0) };
-        let buffers = Buffers {
-            start: start.map_err(&failed)?.cast(),
-            copied,
-            next: 0,
+        let start: *mut u8 = start.map_err(&failed)?.cast();
+        let buffer = |(index, copied): (usize, CudaEvent)| {
+            let address = start.wrapping_add(index * BUFFER_BYTES);
+            Mutex::new(Buffer { address, copied })
         };
         Ok(Self {
             queue: queue.clone(),
             stream,
-            buffers: Mutex::new(buffers),
+            buffers: events.into_iter().enumerate().map(buffer).collect(),
+            next: AtomicUsize::new(0),
         })
     }
 
-    fn buffers(&self) -> MutexGuard<'_, Buffers> {
-        lock(&self.buffers)
+    fn next_buffer(&self) -> &Mutex<Buffer> {
+        &self.buffers[self.next.fetch_add(1, Ordering::Relaxed) % BUFFER_COUNT]
+    }
+
+    /// Takes the next buffer that no copy has locked.
+    fn try_take(&self) -> Option<MutexGuard<'_, Buffer>> {
+        (0..BUFFER_COUNT).find_map(|_| self.next_buffer().try_lock().ok())
+    }
+
+    /// Takes a buffer, and waits if all are locked. The caller must hold none.
+    fn take(&self) -> MutexGuard<'_, Buffer> {
+        self.try_take().unwrap_or_else(|| lock(self.next_buffer()))
     }
 
     /// Queues a copy of `bytes` to `address`. It waits only when all buffers are in use.
@@ -77,20 +78,19 @@ impl StagingRing {
     /// # Safety
     /// The range at `address` must be memory of this GPU until the stream has reached the copy.
     pub(super) unsafe fn upload(&self, address: u64, bytes: &[u8]) -> Result<(), DeviceError> {
-        let mut buffers = self.buffers();
+        let stream = self.stream.cu_stream();
         let mut to = address;
         for chunk in bytes.chunks(BUFFER_BYTES) {
-            let index = buffers.take_next();
-            self.queue.wait(&buffers.copied[index])?;
-            let buffer = buffers.address(index);
+            let buffer = self.take();
+            self.queue.wait(&buffer.copied)?;
             // SAFETY: the chunk fits in the buffer, which the GPU has finished with and which stays
             // unchanged until its event has passed. The caller guarantees the destination.
             unsafe {
-                buffer.copy_from_nonoverlapping(chunk.as_ptr(), chunk.len());
-                sys::cuMemcpyHtoDAsync_v2(to, buffer.cast(), chunk.len(), self.stream.cu_stream())
+                (buffer.address).copy_from_nonoverlapping(chunk.as_ptr(), chunk.len());
+                sys::cuMemcpyHtoDAsync_v2(to, buffer.address.cast(), chunk.len(), stream)
             }
             .result()
-            .and_then(|()| buffers.copied[index].record(&self.stream))
+            .and_then(|()| buffer.copied.record(&self.stream))
             .map_err(driver_error("upload"))?;
             to += chunk.len() as u64;
         }
@@ -123,25 +123,28 @@ impl StagingRing {
         mut receive: impl FnMut(&[u8]),
     ) -> Result<(), DeviceError> {
         self.queue.bind()?;
-        let buffers = self.buffers();
-        let mut from = address;
-        for round in (0..bytes).step_by(BUFFER_COUNT * BUFFER_BYTES) {
-            let starts = (round..bytes).step_by(BUFFER_BYTES).take(BUFFER_COUNT);
-            let lengths = starts.map(|start| BUFFER_BYTES.min(bytes - start));
-            for (index, length) in lengths.clone().enumerate() {
-                let buffer = buffers.address(index).cast();
+        let stream = self.stream.cu_stream();
+        let mut queued = 0;
+        while queued < bytes {
+            let mut round = Vec::new();
+            let buffers =
+                std::iter::once(self.take()).chain(std::iter::from_fn(|| self.try_take()));
+            for buffer in buffers.take((bytes - queued).div_ceil(BUFFER_BYTES)) {
+                let length = BUFFER_BYTES.min(bytes - queued);
+                let from = address + queued as u64;
                 // SAFETY: the chunk fits in the buffer, and any upload from that buffer is earlier
                 // in the same stream. The caller guarantees the source.
-                unsafe { sys::cuMemcpyDtoHAsync_v2(buffer, from, length, self.stream.cu_stream()) }
+                unsafe { sys::cuMemcpyDtoHAsync_v2(buffer.address.cast(), from, length, stream) }
                     .result()
-                    .and_then(|()| buffers.copied[index].record(&self.stream))
+                    .and_then(|()| buffer.copied.record(&self.stream))
                     .map_err(driver_error("download"))?;
-                from += length as u64;
+                queued += length;
+                round.push((buffer, length));
             }
-            for (index, length) in lengths.enumerate() {
-                self.queue.wait(&buffers.copied[index])?;
+            for (buffer, length) in round {
+                self.queue.wait(&buffer.copied)?;
                 // SAFETY: the GPU has written this many bytes to the buffer.
-                receive(unsafe { std::slice::from_raw_parts(buffers.address(index), length) });
+                receive(unsafe { std::slice::from_raw_parts(buffer.address, length) });
             }
         }
         Ok(())
@@ -154,7 +157,7 @@ impl Drop for StagingRing {
         // which the release finds out.
         let _ = self.queue.finish(&self.stream);
         // SAFETY: `new` allocated the memory, it is freed only once, and no copy is queued.
-        let free = || unsafe { result::free_host(self.buffers().start.cast()) };
+        let free = || unsafe { result::free_host(lock(&self.buffers[0]).address.cast()) };
         if let Some(Err(error)) = self.queue.release(free) {
             tracing::debug!(%error, "failed to free pinned host memory");
         }

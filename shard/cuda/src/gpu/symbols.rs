@@ -6,7 +6,7 @@ use libloading::Library;
 use std::ffi::c_int;
 
 /// The driver's functions. All are in CUDA 12.0.
-pub(super) const DRIVER: [&str; 46] = [
+pub(super) const DRIVER: [&str; 48] = [
     "cuCtxEnablePeerAccess",
     "cuCtxGetCurrent",
     "cuCtxGetStreamPriorityRange",
@@ -26,6 +26,8 @@ pub(super) const DRIVER: [&str; 46] = [
     "cuEventQuery",
     "cuEventRecord",
     "cuEventSynchronize",
+    "cuFuncGetAttribute",
+    "cuFuncSetAttribute",
     "cuGraphDestroy",
     "cuGraphExecDestroy",
     "cuGraphInstantiateWithFlags",

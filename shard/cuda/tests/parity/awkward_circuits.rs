@@ -1,15 +1,15 @@
 //! Compares lookup trees and chips with the reference backend in sizes that toy models lack: blocks
-//! of one and two rows, layers in which a thread sums several squares, and chips that are divided
+//! of one and two rows, layers in which a warp sums several steps, and chips that are divided
 //! by their monomials.
 
-use crate::proof::{LOW_MEMORY_LIMIT, check_chip, check_tree, random_columns};
+use crate::proof::{LOW_MEMORY_LIMIT, check_final_rounds, check_tree, random_columns, random_plan};
 use crate::rng::Rng;
 use obelysk_cuda::{CudaBackend, Device};
 use obelysk_protocol::circuit::expr::{Expr, Source};
 use obelysk_protocol::circuit::segment::{Circuit, Column, Lookup};
 use obelysk_protocol::circuit::table::{Field, RowIndex, Table, TableColumn};
+use obelysk_protocol::field::{M31, P};
 use obelysk_shard::kernels::proof::ProofKernels as _;
-use obelysk_shard::kernels::reference::Reference;
 use std::sync::Arc;
 
 fn columns(logs: &[usize]) -> Vec<Column> {
@@ -91,7 +91,7 @@ pub fn ragged_trees<D: Device>(backend: &CudaBackend<D>) {
 }
 
 /// Checks trees in which range checks into two tables lie between other lookups, are masked, or are
-/// shorter than a tile. In the last, a tile has several squares and a thread sums more than one.
+/// shorter than a tile. In the last, a tile has many groups.
 pub fn range_checks<D: Device>(backend: &CudaBackend<D>) {
     for logs in [
         &[9][..],
@@ -114,7 +114,7 @@ pub fn range_checks<D: Device>(backend: &CudaBackend<D>) {
             continue;
         }
         // The tree is streamed. With more memory, some of the summed tiles are retained.
-        for bytes_per_leaf in [1, 8, 12] {
+        for bytes_per_leaf in [1, 7] {
             let limit = bytes_per_leaf << circuit.tree_log();
             check_tree(
                 &backend.with_memory_limit(limit),
@@ -125,13 +125,13 @@ pub fn range_checks<D: Device>(backend: &CudaBackend<D>) {
     }
 }
 
-/// Checks a tree with more squares than a launch has threads.
+/// Checks a tree whose chunks have several steps.
 pub fn long_tree<D: Device>(backend: &CudaBackend<D>) {
     check_tree(backend, &lookup_circuit(2, &[18, 12]), &mut Rng::new(22));
 }
 
 /// Checks a chip with all products of 40 short columns, as a norm has, together with monomials of
-/// every other degree. A thread evaluates one group of monomials in most rounds.
+/// every other degree.
 pub fn wide_chip<D: Device>(backend: &CudaBackend<D>) {
     let mut rng = Rng::new(23);
     let circuit = Circuit {
@@ -143,32 +143,37 @@ pub fn wide_chip<D: Device>(backend: &CudaBackend<D>) {
     let others = [vec![], vec![4], vec![1, 1, 1], vec![2, 40, 41]];
     for monomials in [
         Vec::new(),
+        vec![vec![], vec![3]],
         quadratic.clone().collect(),
         quadratic.chain(others).collect(),
     ] {
         let term = |ids: Vec<u32>| (rng.felt(), ids.into_iter().map(Source::Col).collect());
         let terms: Vec<_> = monomials.into_iter().map(term).collect();
-        check_chip(backend, &circuit, 3, &terms, &columns, &mut rng);
+        let plan = random_plan(&circuit, [(3, terms)], &mut rng);
+        check_final_rounds(backend, &circuit, &plan, &columns, &mut rng);
     }
 }
 
-/// Checks the first round of a chip with so many rows that a thread evaluates several groups of
-/// monomials.
+/// Checks sums with several steps in every stage, in which some columns repeat and some have only
+/// the largest value.
 pub fn long_chip<D: Device>(backend: &CudaBackend<D>) {
     let mut rng = Rng::new(24);
+    let logs = [14, 14, 13, 13, 9, 5];
     let circuit = Circuit {
-        columns: columns(&[13; 33]),
+        columns: columns(&logs),
         ..Circuit::default()
     };
-    let columns = random_columns(backend, &circuit, &mut rng);
-    let terms: Vec<_> = (0..33)
-        .map(|i| (rng.felt(), vec![Source::Col(i); 2]))
-        .collect();
-    let eq_weights = rng.felts(1 << 12);
-    let (host, device) = &columns;
-    let chip = backend.chip(&circuit, 13, &terms, device);
-    assert_eq!(
-        backend.chip_round(&chip, &backend.vector(&eq_weights)),
-        Reference.chip_round(&Reference.chip(&circuit, 13, &terms, host), &eq_weights)
-    );
+    let (mut host, _) = random_columns(backend, &circuit, &mut rng);
+    host[1].fill(M31::from_u32_unchecked(P - 1));
+    let device = host.iter().map(|column| backend.column(column)).collect();
+    let chips: [(usize, &[&[u32]]); 2] = [
+        (13, &[&[2, 3, 5], &[2, 2]]),
+        (14, &[&[0, 1], &[1, 1], &[1, 2], &[0, 4], &[4, 5]]),
+    ];
+    let chips = chips.map(|(log, monomials)| {
+        let term = |ids: &&[u32]| (rng.felt(), ids.iter().copied().map(Source::Col).collect());
+        (log, monomials.iter().map(term).collect())
+    });
+    let plan = random_plan(&circuit, chips, &mut rng);
+    check_final_rounds(backend, &circuit, &plan, &(host, device), &mut rng);
 }

@@ -9,10 +9,9 @@ use obelysk_protocol::circuit::segment::{Coord, Eval, MatrixShape};
 use obelysk_protocol::field::{M31, QM31};
 use obelysk_protocol::verifier::points::Points;
 use obelysk_shard::kernels::CommitKernels;
-use obelysk_shard::kernels::proof::{
-    Combination, EqVector, Evals, ProofKernels, ResidentWeights, Sum,
-};
+use obelysk_shard::kernels::proof::{EqVector, Evals, ProofKernels, ResidentWeights, Sum};
 use obelysk_shard::kernels::reference::Reference;
+use obelysk_shard::kernels::stages::StageKernels as _;
 
 /// log2 of the lengths in a batch: below a warp, around a tile of a tensor product, and repeated.
 const LOGS: [usize; 8] = [1, 11, 4, 8, 4, 6, 1, 9];
@@ -42,7 +41,7 @@ fn unbound<'a, K: ProofKernels>(backend: &K, vectors: &'a mut [K::Ext]) -> Vec<&
     vectors.iter_mut().filter(|v| backend.len(v) > 1).collect()
 }
 
-/// Returns eq vectors, linear combinations and sparse vectors.
+/// Returns eq vectors, extreme vectors and sparse vectors.
 fn build_vectors<K: ProofKernels>(backend: &K) -> Vec<K::Ext> {
     let mut rng = Rng::new(21);
     let point = rng.felts(12);
@@ -58,16 +57,8 @@ fn build_vectors<K: ProofKernels>(backend: &K) -> Vec<K::Ext> {
         EqVector::among(&point, 2, 10),
     ]);
     let mut vectors = backend.eq_all(&eqs);
-    let columns = test_values(MAX_BASE, |len| rng.bases(len));
-    let columns: Vec<_> = columns.iter().map(|c| backend.column(c)).collect();
-    // The combinations have from no terms up to seven.
-    let combination = |(i, column)| {
-        let weights = rng.felts(i).into_iter();
-        let terms = weights.map(|w| (column, if i == 5 { MAX_EXT } else { w }));
-        Combination::new(LOGS[i], terms.collect())
-    };
-    let combinations: Vec<_> = columns.iter().enumerate().map(combination).collect();
-    vectors.extend(backend.combine_all(&combinations));
+    let values = test_values(MAX_EXT, |len| rng.felts(len));
+    vectors.extend(values.iter().map(|v| backend.vector(v)));
     let entries = [
         (255, MAX_EXT),
         (0, point[0]),
@@ -79,43 +70,37 @@ fn build_vectors<K: ProofKernels>(backend: &K) -> Vec<K::Ext> {
     vectors
 }
 
-/// Checks building many vectors, and halving them until each has a single element.
+/// Checks building many vectors, and binding them until each has a single element.
 pub fn vectors<D: Device>(backend: &CudaBackend<D>) {
     let mut rng = Rng::new(22);
     let mut actual = build_vectors(backend);
     let mut expected = build_vectors(&Reference);
-    for round in 0..13 {
-        assert!(download(backend, &actual) == expected, "round {round}");
-        if round % 3 == 1 {
-            backend.drop_low_all(&mut unbound(backend, &mut actual));
-            Reference.drop_low_all(&mut unbound(&Reference, &mut expected));
-        } else {
-            let r = if round == 0 { MAX_EXT } else { rng.felt() };
-            backend.fold_all(&mut unbound(backend, &mut actual), r);
+    for count in [3, 1, 6, 2] {
+        assert!(download(backend, &actual) == expected, "before {count}");
+        let mut challenges = rng.felts(count);
+        challenges[0] = MAX_EXT;
+        backend.bind_stage(&mut unbound(backend, &mut actual), &challenges);
+        for r in challenges {
             Reference.fold_all(&mut unbound(&Reference, &mut expected), r);
         }
     }
+    assert_eq!(download(backend, &actual), expected);
 }
 
-/// Returns one round's sums of every kind other than chips, for vectors of every length.
+/// Returns one round's sums of every kind, for vectors of every length.
 fn mixed_sums<K: ProofKernels>(backend: &K) -> Vec<Evals> {
     let mut rng = Rng::new(23);
     let columns = test_values(MAX_BASE, |len| rng.bases(len));
     let columns: Vec<_> = columns.iter().map(|c| backend.column(c)).collect();
-    let mut upload = |halvings: usize| -> Vec<K::Ext> {
+    let [f, g] = [(); 2].map(|()| {
         let values = test_values(MAX_EXT, |len| rng.felts(len));
-        values
-            .iter()
-            .map(|v| backend.vector(&v[..v.len() >> halvings]))
-            .collect()
-    };
-    let [f, g, weights] = [0, 0, 1].map(&mut upload);
+        values.iter().map(|v| backend.vector(v)).collect::<Vec<_>>()
+    });
     let mut sums = Vec::new();
     for i in 0..LOGS.len() {
         let factors = [&f[i], &g[i], &f[i], &f[i]];
         sums.push(Sum::First(&f[i]));
         sums.push(Sum::Column(&columns[i], &g[i]));
-        sums.push(Sum::Linear(&weights[i], &f[i]));
         sums.extend((0..=4).map(|count| Sum::Product(factors[..count].to_vec(), None)));
     }
     backend.round_sums(&sums)
@@ -124,24 +109,6 @@ fn mixed_sums<K: ProofKernels>(backend: &K) -> Vec<Evals> {
 /// Checks a round with many sums.
 pub fn sums<D: Device>(backend: &CudaBackend<D>) {
     assert_eq!(mixed_sums(backend), mixed_sums(&Reference));
-    let mut rng = Rng::new(25);
-    let values = test_values(MAX_EXT, |len| rng.felts(len));
-    let vectors: Vec<_> = values.iter().map(|v| backend.vector(v)).collect();
-    let mut products = Vec::new();
-    let mut expected = Evals::default();
-    for (values, vector) in values.iter().zip(&vectors) {
-        for count in 0..=4 {
-            let weight = rng.felt();
-            products.push((vec![vector; count], weight));
-            let evals = ProofKernels::product_round(&Reference, &vec![values; count]);
-            expected = std::array::from_fn(|x| expected[x] + weight * evals[x]);
-        }
-    }
-    // A group leaves the weighting to the host.
-    assert_eq!(
-        backend.weighted_product_round(&mut products.into_iter()),
-        (backend.devices().count() == 1).then_some(expected)
-    );
 }
 
 /// Returns the vectors of claims whose free bits are absent, lowest, highest, rotated, alternating

@@ -125,7 +125,7 @@ fn links_with_a_window_sinks_and_a_soft_cap_match_the_cpu() {
     }
 }
 
-/// Heads of 40 channels fill one tile and part of another, and 1,088 keys two runs of a warp.
+/// Heads of 40 channels fill one tile and part of another, and 1,088 keys take three thread blocks.
 #[test]
 fn link_with_wide_heads_after_several_pages_matches_the_cpu() {
     let Some(host) = host() else { return };
@@ -140,6 +140,40 @@ fn link_with_wide_heads_after_several_pages_matches_the_cpu() {
         &CudaBackend::new(host),
         &model,
         1020,
+        links,
+        LayerForm::Plain,
+    );
+}
+
+/// Heads of 136 channels take two thread blocks of the mix.
+#[test]
+fn link_with_very_wide_heads_matches_the_cpu() {
+    let Some(host) = host() else { return };
+    let shape = Int16Toy {
+        head_dim: 136,
+        kv_heads: 1,
+        group: 1,
+        ..long_toy()
+    };
+    let model = model_with(shape, &[fine_attention()]);
+    let links = std::slice::from_ref(&(0..5));
+    assert_links_match(&CudaBackend::new(host), &model, 3, links, LayerForm::Plain);
+}
+
+/// Equal weights are all rounded the same way, so the first estimate of the normaliser is far off.
+#[test]
+fn link_whose_scores_are_all_equal_matches_the_cpu() {
+    let Some(host) = host() else { return };
+    let mut model = model_with(long_toy(), &[LayerFeatures::default()]);
+    let mut matrices = model.weights.segments[1].matrices.iter_mut();
+    let queries = matrices.find(|matrix| matrix.name == "q").unwrap();
+    queries.data.fill(0);
+    queries.high.fill(0);
+    let links = std::slice::from_ref(&(500..508));
+    assert_links_match(
+        &CudaBackend::new(host),
+        &model,
+        505,
         links,
         LayerForm::Plain,
     );

@@ -21,16 +21,15 @@ fn a_layer_of_llama_3_8b_stays_within_its_budget() {
         [layer.committed_twice_bytes, counts.uploaded_twice_bytes],
         [0, 0]
     );
-    // A group retains no codewords, so its opening encodes them once more.
-    assert!(layer.encoded_twice_bytes <= counts.committed_bytes);
+    assert_eq!(layer.encoded_twice_bytes, 0);
     // Copies may exceed the minimum by at most 20 %.
     assert!(10 * counts.copied_bytes() <= 12 * layer.fewest_bytes);
     for (what, count, limit) in [
-        ("launches", calls.launch_count(), 760),
-        ("uploads", calls.uploads, 420),
-        ("allocations", calls.allocations, 250),
-        ("driver calls, including frees", calls.total(), 1930),
-        ("waits", counts.waits, 270),
+        ("launches", calls.launch_count(), 500),
+        ("uploads", calls.uploads, 240),
+        ("allocations", calls.allocations, 230),
+        ("driver calls, including frees", calls.total(), 1230),
+        ("waits", counts.waits, 60),
     ] {
         assert!(
             count <= limit,

@@ -157,13 +157,13 @@ fn shared_memory_and_block_size_limits_are_enforced() {
         succeeds(
             "sums",
             LaunchShape {
-                shared: 48 << 10,
+                shared: 64 << 10,
                 ..SHAPE
             }
         ) && !succeeds(
             "sums",
             LaunchShape {
-                shared: (48 << 10) + 4,
+                shared: (64 << 10) + 4,
                 ..SHAPE
             }
         )

@@ -164,7 +164,7 @@ fn assert_devices_used(group: &CudaBackend<Host>) {
             "gkr_bind_base",
             "claim_vectors",
             "round_sums",
-            "chip_round_ext",
+            "gram_tables_ext",
         ];
         assert!(
             main_kernels

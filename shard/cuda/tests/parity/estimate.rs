@@ -88,7 +88,7 @@ fn assert_within(estimate: &Estimate, kernel_ms: f64, longest_warp: u64) {
 #[ignore = "long: interprets a large proof"]
 fn layer_of_llama_3_8b_stays_within_its_kernel_time() {
     if let Some(estimate) = estimate("llama3-8b") {
-        assert_within(&estimate, 85.0, 200_000);
+        assert_within(&estimate, 33.0, 200_000);
     }
 }
 
@@ -96,7 +96,7 @@ fn layer_of_llama_3_8b_stays_within_its_kernel_time() {
 #[ignore = "long: takes longer than the smaller layer, and launches the same kernels"]
 fn layer_of_llama_3_70b_stays_within_its_kernel_time() {
     if let Some(estimate) = estimate("llama3-70b") {
-        assert_within(&estimate, 150.0, 300_000);
+        assert_within(&estimate, 70.0, 300_000);
     }
 }
 

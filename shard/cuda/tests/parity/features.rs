@@ -239,6 +239,20 @@ fn dense_block_beside_experts_matches_the_cpu() {
     assert_layers_match(&CudaBackend::new(host), &model, &[(3, 2)]);
 }
 
+/// The mix has a low limb of one byte, whose 128 columns fill a tile of the output projection.
+#[test]
+fn a_tile_without_high_bytes_matches_the_cpu() {
+    let Some(host) = host() else { return };
+    let shape = Int16Toy {
+        ffn: 48,
+        vocab: 32,
+        ..Int16Toy::default()
+    };
+    let mut model = model_with(shape, &[LayerFeatures::default()]);
+    descriptor_mut(&mut model).tile_k_log = 4;
+    assert_layers_match(&CudaBackend::new(host), &model, &[(64, 2)]);
+}
+
 /// Checks slices, with sinks and every kind of experts, and a router whose logits are all equal,
 /// before a clipped activation.
 pub fn slices<D: Device>(backend: &CudaBackend<D>) {

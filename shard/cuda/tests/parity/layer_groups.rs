@@ -21,11 +21,11 @@ use obelysk_protocol::field::M31;
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{check_proof, verify_reduced};
+use obelysk_protocol::verifier::aggregate::{LazyStatement, check_proof, verify_reduced};
 use obelysk_protocol::verifier::groups::{Groups, choose};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_shard::continued::{TextState, prove_chain};
-use obelysk_shard::group::{GroupProver, HiddenState};
+use obelysk_shard::group::{GroupProver, HiddenState, ProofSeed};
 use obelysk_shard::job::{Backend, LoadedModel};
 use obelysk_shard::kernels::layer::LayerKernels as _;
 use obelysk_shard::kernels::reference::Reference;
@@ -39,7 +39,6 @@ use obelysk_shard::registration::register_groups;
 use obelysk_test_gpu::estimate::BlankGroup;
 use obelysk_test_gpu::host::Host;
 use std::ops::Range;
-use std::sync::Mutex;
 use tempfile::TempDir;
 
 fn assert_joint_tree<S: HashSuite, D: Device>(
@@ -70,7 +69,11 @@ fn assert_joint_tree<S: HashSuite, D: Device>(
         let parts = kernels.parts(&backend.base(values), code, masks);
         states = Some(kernels.absorb(states, parts, index, row_counts.len()));
     }
-    let nodes = kernels.nodes_from(states.unwrap(), 1);
+    let states = states.unwrap();
+    let resident = kernels.resident_from(&states, 1).unwrap();
+    let nodes = kernels.nodes_from(states, 1);
+    let ids = [(0, 1), (code.log_n() - 1, 0)];
+    assert_eq!(resident.nodes(&ids), [nodes[1], nodes[nodes.len() - 1]]);
     assert_eq!(nodes.len(), (1 << code.log_n()) - 1);
     assert_eq!(
         nodes.last(),
@@ -95,13 +98,14 @@ pub fn joint_trees<D: Device>(backend: &CudaBackend<D>) {
     }
 }
 
-/// Covers rows that are too short to split, subrows too short for a product, and batches of a row.
+/// Covers rows that are encoded whole, the shortest that are not, batches of a row, and more digits
+/// than the kernel takes.
 pub fn neighbouring_symbols<D: Device>(backend: &CudaBackend<D>) {
     for (h, digits, memory) in [
         (5, 2, usize::MAX),
-        (6, 1, usize::MAX),
-        (8, 2, 0),
-        (11, 2, usize::MAX),
+        (12, 1, usize::MAX),
+        (12, 2, 0),
+        (12, 4, usize::MAX),
     ] {
         let backend = backend.with_memory_limit(memory);
         let code = CodeShape { h, blowup_log: 1 };
@@ -115,21 +119,29 @@ pub fn neighbouring_symbols<D: Device>(backend: &CudaBackend<D>) {
     }
 }
 
-/// Covers two batches of rows, both code rates, and blocks that take a warp several steps.
+/// Covers both code rates, several chunks, slots of every size in several blocks, and rows of the
+/// values whose sums are closest to overflowing.
 pub fn symbols_of_long_rows<D: Device>(backend: &CudaBackend<D>) {
-    let backend = backend.with_memory_limit(0);
     let cpu = Simd::default();
-    for (h, blowup_log, rows) in [(14, 1, 17), (16, 2, 1), (20, 1, 1)] {
+    for (h, blowup_log, query_count) in [(13, 1, 300), (15, 2, 40), (18, 1, 3)] {
         let code = CodeShape { h, blowup_log };
-        let values = Rng::new(h.into()).bases(rows << h);
-        let queried = [3, 37, 9001, (1 << h) + 4100, (1 << code.log_n()) - 1];
+        let mut rng = Rng::new(h.into());
+        let mut values = rng.bases(1 << h);
+        values.resize(2 << h, -M31::from_u32_unchecked(1));
+        let mut queried: Vec<usize> = (0..query_count)
+            .map(|_| rng.next() as usize % (1 << code.log_n()))
+            .collect();
+        queried.sort_unstable();
         let queries = QueryPositions::for_group_trees(code.log_n(), &queried);
+        let positions = queries.wide();
         let codewords = cpu.encode_base(&cpu.base(values.clone()), code);
-        let symbols = backend.symbols_base(&backend.base(values), code, queries.wide());
-        assert!(
-            symbols == cpu.words_at(&codewords, code, queries.wide()),
-            "{h}"
-        );
+        let symbols = backend.symbols_base(&backend.base(values), code, positions);
+        assert!(symbols == cpu.words_at(&codewords, code, positions), "{h}");
+        let plane = |rng: &mut Rng| [rng.bytes(1 << h), vec![i8::MIN; 1 << h]].concat();
+        let weights = [plane(&mut rng), plane(&mut rng)].concat();
+        let expected = cpu.symbols_digits(&weights, 2, code, positions);
+        let symbols = backend.symbols_digits(&backend.int8(weights), 2, code, positions);
+        assert!(symbols == expected, "{h}");
     }
 }
 
@@ -265,7 +277,8 @@ fn a_witness_from_retained_products_matches_the_cpu() {
     let backend = CudaBackend::new(host).retaining().unwrap();
     assert!(commit_merged(&backend, &job) == commit_merged(&Simd::default(), &job));
     let launches = backend.device().take_driver_calls().launches;
-    assert_eq!(launches["block_softmax"], 2 * launches["block_mix"]);
+    // Both layers ran twice. Adding to their retained sums again would have changed the root.
+    assert_eq!(launches["block_mix"], 4);
     assert!(backend.retained_bytes() > 0);
     backend.release_pooled_memory();
     assert_eq!(backend.retained_bytes(), 0);
@@ -375,13 +388,41 @@ fn states_match_the_cpu_whatever_the_dropped_rows_of_the_input_hold() {
     backend.devices().for_each(assert_no_cpu_columns);
 }
 
-/// The layers start while the embedding is proved, and the head during the layers.
+/// The embedding, the layers and the head each have a thread.
 #[test]
 #[ignore = "slow: interprets a whole proof"]
-fn spans_that_start_early_match_the_cpu() {
-    let Some(host) = host() else { return };
-    let backend = CudaBackend::new(host.with_budget(4 << 30));
+fn spans_in_flight_match_the_cpu_on_a_gpu() {
+    let Some(gpu) = gpu() else { return };
+    let backend = CudaBackend::new(gpu);
     GroupedJob::two_layers(&[4], false).assert_matches_cpu::<Blake2s, _>(&[backend]);
+}
+
+/// Only the device has the layer's input, until the empty cache evicts it with the witness.
+#[test]
+#[ignore = "slow: interprets half a proof"]
+fn an_evicted_input_is_downloaded_first() {
+    fn prove<B: Backend>(backend: &B, job: &GroupedJob) -> Vec<u8> {
+        let registered = &job.registered;
+        let layout = registered.layout(job.input.tokens());
+        let model = &job.load::<Blake2s, B>();
+        let devices = [ProverDevice { backend, model }];
+        let prover = GroupProver::new(&devices, &layout.groups()[0]).unwrap();
+        let prover = prover.with_cache_bytes(0);
+        let committed = prover.commit(&job.input, HiddenState::new(Vec::new()), &drop);
+        let committed = committed.unwrap();
+        assert_eq!(committed.witness_bytes(), 0);
+        let mode = registered.default_mode() as u8;
+        let statement = LazyStatement::new::<Blake2s>(registered, job.input.clone(), mode).unwrap();
+        let seed = ProofSeed::draw(backend, registered, &statement, committed.roots());
+        prover
+            .prove(&statement, &seed, committed)
+            .unwrap()
+            .0
+            .write()
+    }
+    let Some(host) = host() else { return };
+    let job = GroupedJob::two_layers(&[2, 2], false);
+    assert!(prove(&CudaBackend::new(host), &job) == prove(&Simd::default(), &job));
 }
 
 /// The second group's spans are shared by two backends, and each backend splits its own.
@@ -545,13 +586,13 @@ fn witnesses_that_do_not_fit_are_computed_again_without_their_products() {
     let ample = launches(16 << 30);
     let short = launches(512 << 20);
     assert!(short["block_softmax"] > ample["block_softmax"], "{short:?}");
-    for kernel in ["multiply_tiles", "block_mix", "count_rows"] {
+    for kernel in ["multiply_tiles", "count_rows"] {
         assert_eq!(short[kernel], ample[kernel], "{kernel}");
     }
 }
 
 #[test]
-fn the_next_span_starts_early_only_if_its_tree_has_room() {
+fn spans_are_in_flight_only_if_they_have_room() {
     let shape = Shape {
         layers: 32,
         .."64,2,1,32,128".parse().unwrap()
@@ -559,25 +600,15 @@ fn the_next_span_starts_early_only_if_its_tree_has_room() {
     let mut descriptor = RandomModel::int16(&shape, 1).descriptor().clone();
     set_code(&mut descriptor, 16, 1);
     let groups = Groups::from_sizes([1, 32, 1]).unwrap();
-    let trees_built_in_each_span = |budget: usize| {
+    let threads = |budget: usize| {
         let backend = CudaBackend::new(Host::counting().with_budget(budget));
         let scratch = tempfile::tempdir().unwrap();
         let group = BlankGroup::new(&backend, &descriptor, &groups, 1, scratch.path()).unwrap();
-        let trees = Mutex::new(Vec::new());
-        let on_event = |event| {
-            let launches = backend.device().take_driver_calls().launches;
-            let mut trees = trees.lock().unwrap();
-            match event {
-                GroupEvent::Proving => trees.clear(),
-                GroupEvent::Span(_) => trees.push(launches.get("logup_leaves").map_or(0, |&n| n)),
-                _ => {}
-            }
-        };
-        group.prove(&zeros(8, 1).into(), &on_event).unwrap();
-        trees.into_inner().unwrap()
+        group.prove(&zeros(8, 1).into(), &drop).unwrap();
+        backend.device().peak_threads()
     };
-    assert_eq!(trees_built_in_each_span(4 << 30), [2, 1, 1, 0]);
-    assert_eq!(trees_built_in_each_span(80 << 20), [1, 1, 1, 1]);
+    // Each of the four spans needs 56 MiB.
+    assert_eq!([4 << 30, 224 << 20, 80 << 20].map(threads), [4, 2, 1]);
 }
 
 #[test]

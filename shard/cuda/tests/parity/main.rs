@@ -36,6 +36,7 @@ mod libraries;
 #[cfg(target_os = "linux")]
 mod links;
 mod memory;
+mod multiplicities;
 #[cfg(target_os = "linux")]
 mod nccl;
 mod pocket;
@@ -91,7 +92,8 @@ macro_rules! checks {
 mod kernel_parity {
     checks!(segments: int16_ends, encoder_ends, hidden_weights, key_streams, runs);
     checks!(features: layers, capped_head; long: slices, blocks_of_rows);
-    checks!(awkward_circuits: ragged_trees, range_checks, wide_chip, #[ignore = "slow"] long_tree, #[ignore = "slow"] long_chip);
+    checks!(awkward_circuits: ragged_trees, range_checks, wide_chip, long_chip, #[ignore = "slow"] long_tree);
+    checks!(multiplicities: rules, overflows);
     checks!(batches: vectors, sums, claims, weights);
     checks!(commit: words_and_trees, masked, int8_words, combinations, extension_vectors, nonces);
     checks!(hashing: poseidon_leaves, poseidon_blocks, poseidon_nonces, foreign_suite);
@@ -103,7 +105,7 @@ mod kernel_parity {
     checks!(real_chips: llama_chips);
     checks!(ceilings: rates);
     checks!(field: arithmetic);
-    checks!(encoding: long_rows);
+    checks!(encoding: long_rows, long_opening);
     checks!(layers: compressed_upload; long: encoders, int16_layers);
     checks!(tiles: weight_products, weight_symbols);
     checks!(proof: layouts, vectors, products, matrices, forwards, chips, claims; long: lookups);

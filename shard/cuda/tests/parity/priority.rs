@@ -8,8 +8,10 @@ use obelysk_cuda::device::{Arg, Call};
 use obelysk_cuda::generation::GenerationGpu;
 use obelysk_cuda::gpu::turns::QUEUED_OPERATIONS;
 use obelysk_cuda::gpu::{Gpu, GpuMemory};
+use obelysk_shard::kernels::InFlight;
 use obelysk_test_driver::{Setting, StandIn};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 pub fn priority_queue(gpu: &Gpu) -> Gpu {
     gpu.priority_queue().unwrap().unwrap()
@@ -87,8 +89,19 @@ fn the_prover_keeps_a_short_queue_only_while_generation_is_active() {
             let prover = Arc::new(open(0).unwrap());
             let module = compile_increment(&prover);
             let words = zeros(&prover, WARP_BYTES);
-            let launch = |_: &usize| increment(&prover, &module, &words).is_ok();
-            let queued = || (0..100).take_while(launch).count();
+            let launches = AtomicUsize::new(0);
+            let launch = |_: usize| {
+                let is_queued = increment(&prover, &module, &words).is_ok();
+                launches.fetch_add(is_queued.into(), Ordering::Relaxed);
+            };
+            let queued = || {
+                prover.run_in_flight(InFlight {
+                    count: 100,
+                    threads: 4,
+                    task: &launch,
+                });
+                launches.load(Ordering::Relaxed)
+            };
             let gpu = GenerationGpu::new(prover.clone());
             gpu.synchronise().unwrap();
             if is_generating {

@@ -7,11 +7,14 @@ use obelysk_cuda::backend::Column;
 use obelysk_cuda::{CudaBackend, Device};
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{self, Circuit, Coord, Eval, Factor, MatrixShape};
-use obelysk_protocol::field::{M31, ONE, QM31, ZERO, eq_vector};
+use obelysk_protocol::field::{M31, QM31, ZERO};
+use obelysk_protocol::transcript::{Blake2s, Transcript};
+use obelysk_protocol::verifier::plan::{ChipGroup, LinearGroup, Plan};
 use obelysk_protocol::verifier::points::Points;
 use obelysk_shard::kernels::CommitKernels;
 use obelysk_shard::kernels::proof::ProofKernels;
 use obelysk_shard::kernels::reference::Reference;
+use obelysk_shard::prover::logup;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// log2 of the longest column tested. Circuit columns can be long, and the reference backend
@@ -37,7 +40,7 @@ pub fn layouts<D: Device>(backend: &CudaBackend<D>) {
     assert_eq!(on_host, on_device);
 }
 
-/// Checks eq vectors, and the evaluation, combination and binding of vectors.
+/// Checks eq vectors, and the evaluation and binding of vectors.
 pub fn vectors<D: Device>(backend: &CudaBackend<D>) {
     for (len, offset, vars) in [(0, 0, 0), (3, 2, 9), (15, 0, 15), (4, 6, 8)] {
         let point = Rng::new(5).felts(len);
@@ -70,33 +73,10 @@ pub fn vectors<D: Device>(backend: &CudaBackend<D>) {
             backend.evaluate(&device_column, &device_w),
             Reference.evaluate(&column, &w)
         );
-        let other = rng.bases(1 << n);
-        let terms = [(&column, r), (&other, v[0]), (&column, w[0])];
-        let device_other = backend.column(&other);
-        assert_eq!(
-            backend.to_host(&backend.combine(
-                n,
-                &[
-                    (&device_column, r),
-                    (&device_other, v[0]),
-                    (&device_column, w[0])
-                ]
-            )),
-            Reference.combine(n, &terms)
-        );
         if n > 0 {
             assert_eq!(
                 backend.to_host(&backend.fold(&device_v, r)),
                 Reference.fold(&v, r)
-            );
-            assert_eq!(
-                backend.to_host(&backend.drop_low(&device_v)),
-                Reference.drop_low(&v)
-            );
-            let eq_weights = rng.felts(1 << (n - 1));
-            assert_eq!(
-                backend.linear_round(&backend.vector(&eq_weights), &device_v),
-                Reference.linear_round(&eq_weights, &v)
             );
         }
     }
@@ -229,7 +209,7 @@ pub fn random_columns<D: Device>(
     (host, device)
 }
 
-/// Checks every layer of the lookup tree, with all its sumcheck rounds.
+/// Checks every layer of the lookup tree, with all its sumcheck rounds, and then its whole proof.
 pub fn check_tree<D: Device>(backend: &CudaBackend<D>, circuit: &Circuit, rng: &mut Rng) {
     let (host, device) = random_columns(backend, circuit, rng);
     let alpha = rng.felt();
@@ -242,36 +222,14 @@ pub fn check_tree<D: Device>(backend: &CudaBackend<D>, circuit: &Circuit, rng: &
     }
     for (i, (actual, reference)) in actual.into_iter().zip(reference).enumerate() {
         let vars = circuit.tree_log() - 1 - i;
-        assert_eq!(
-            backend.children(&actual),
-            Reference.children(&reference),
-            "{} layer {i}",
-            circuit.name
-        );
         if vars == 0 {
+            let expected = Reference.children(&reference);
+            assert_eq!(backend.children(&actual), expected, "{}", circuit.name);
             continue;
         }
-        let mut point = rng.felts(vars);
+        let point = rng.felts(vars);
         let mu = rng.felt();
-        // These coordinates leave the host no sum to derive, in the first or second pass.
-        match i {
-            1 if vars > 2 => point[2] = ONE,
-            2 if vars > 1 => point[1] = ZERO,
-            _ => {}
-        }
-        let mut layer = if i == 3 {
-            backend.gkr_start(actual, &point, mu)
-        } else {
-            let (num, den) = Reference.next_layer(&reference);
-            let weights = eq_vector(&point[1..]);
-            let first_values = [0, 1].map(|x| {
-                let nodes = weights.iter().zip((x..).step_by(2));
-                nodes.fold(ZERO, |sum, (&weight, k)| {
-                    sum + weight * (num[k] + mu * den[k])
-                })
-            });
-            backend.gkr_start_from(actual, &point, mu, first_values)
-        };
+        let mut layer = backend.gkr_start(actual, &point, mu);
         let mut expected = Reference.gkr_start(reference, &point, mu);
         let mut challenge = None;
         for round in 0..vars {
@@ -289,6 +247,14 @@ pub fn check_tree<D: Device>(backend: &CudaBackend<D>, circuit: &Circuit, rng: &
             Reference.gkr_end(expected, last_challenge)
         );
     }
+    // A single GPU runs this transcript itself.
+    let [mut found, mut expected] = ["tree"; 2].map(Transcript::<Blake2s>::new);
+    assert!(
+        logup::prove(&mut found, backend, circuit, &device, (alpha, beta))
+            == logup::prove(&mut expected, &Reference, circuit, &host, (alpha, beta)),
+        "{}",
+        circuit.name
+    );
 }
 
 /// A memory limit in bytes that no toy's tree fits in, so most layers are computed in tiles.
@@ -340,40 +306,63 @@ fn without_large_tables(circuit: &Circuit) -> Option<Circuit> {
     (!circuit.tables.is_empty()).then_some(circuit)
 }
 
-/// Checks every round of a chip's sumcheck over `2^log` rows, and its final value.
-pub fn check_chip<D: Device>(
+/// The monomials of a chip.
+pub type Terms = Vec<(QM31, Vec<Source>)>;
+
+/// Returns a plan with these chips, each with log2 of its rows, and with two linear groups for each
+/// size of a column.
+pub fn random_plan(
+    circuit: &Circuit,
+    chips: impl IntoIterator<Item = (usize, Terms)>,
+    rng: &mut Rng,
+) -> Plan {
+    let mut linear = BTreeMap::new();
+    for (id, column) in (0..).zip(&circuit.columns) {
+        let group = linear.entry((column.log_size, id % 2));
+        let group = group.or_insert_with(|| LinearGroup {
+            point: rng.felts(column.log_size),
+            terms: Vec::new(),
+        });
+        group.terms.push((id, rng.felt()));
+    }
+    let chip = |(log_size, terms)| ChipGroup {
+        log_size,
+        point: rng.felts(log_size),
+        terms,
+    };
+    Plan {
+        claim: ZERO,
+        linear: linear.into_values().collect(),
+        chips: chips.into_iter().map(chip).collect(),
+    }
+}
+
+/// Checks every round of a final sumcheck, with the values of its groups and columns.
+pub fn check_final_rounds<D: Device>(
     backend: &CudaBackend<D>,
     circuit: &Circuit,
-    log: usize,
-    terms: &[(QM31, Vec<Source>)],
+    plan: &Plan,
     columns: &ColumnPair<D>,
     rng: &mut Rng,
 ) {
     let (host, device) = columns;
-    let mut chip = backend.chip(circuit, log, terms, device);
-    let mut expected = Reference.chip(circuit, log, terms, host);
-    for round in (0..log).rev() {
-        let eq_weights = rng.felts(1 << round);
-        assert_eq!(
-            backend.chip_round(&chip, &backend.vector(&eq_weights)),
-            Reference.chip_round(&expected, &eq_weights),
-            "{} {log} {round}",
-            circuit.name
-        );
-        let r = rng.felt();
-        backend.chip_fold(&mut chip, r);
-        Reference.chip_fold(&mut expected, r);
+    let mut actual = backend.final_rounds(circuit, plan, device);
+    let mut expected = Reference.final_rounds(circuit, plan, host);
+    let logs = plan.chips.iter().map(|chip| chip.log_size);
+    let r = rng.felts(logs.fold(circuit.max_log(), usize::max) + 1);
+    for j in 0..=r.len() {
+        let name = &circuit.name;
+        assert!(actual.sums(&r[..j]) == expected.sums(&r[..j]), "{name} {j}");
     }
-    assert_eq!(backend.chip_value(&chip), Reference.chip_value(&expected));
 }
 
-/// Checks the sumchecks of the toy circuits' chips (sub-circuits).
+/// Checks final sumchecks with the toy circuits' chips (sub-circuits).
 pub fn chips<D: Device>(backend: &CudaBackend<D>) {
     let mut rng = Rng::new(12);
     let mut source_kinds = BTreeSet::new();
     for circuit in &circuits() {
         let columns = random_columns(backend, circuit, &mut rng);
-        let mut groups: BTreeMap<usize, Vec<(QM31, Vec<Source>)>> = BTreeMap::new();
+        let mut groups: BTreeMap<usize, Terms> = BTreeMap::new();
         let exprs = circuit.constraints.iter().map(|x| (&x.expr, x.log_size));
         let inputs = circuit
             .lookups
@@ -389,7 +378,7 @@ pub fn chips<D: Device>(backend: &CudaBackend<D>) {
                     .map(|t| (rng.felt(), t.factors.to_vec())),
             );
         }
-        for (log, mut terms) in groups {
+        for terms in groups.values_mut() {
             // Keep each monomial only once, as in a proof.
             terms.sort_by(|a, b| a.1.cmp(&b.1));
             terms.dedup_by(|a, b| a.1 == b.1);
@@ -400,8 +389,9 @@ pub fn chips<D: Device>(backend: &CudaBackend<D>) {
                     .map(std::mem::discriminant)
                     .map(|d| format!("{d:?}")),
             );
-            check_chip(backend, circuit, log, &terms, &columns, &mut rng);
         }
+        let plan = random_plan(circuit, groups, &mut rng);
+        check_final_rounds(backend, circuit, &plan, &columns, &mut rng);
     }
     assert_eq!(
         source_kinds.len(),

@@ -2,27 +2,23 @@
 //! is the real size of the int16 norms' chip, which has almost ten thousand monomials.
 
 use crate::devices::{cache_folder, host};
-use crate::proof::{check_chip, random_columns};
+use crate::proof::{Terms, check_final_rounds, random_columns, random_plan};
 use crate::rng::Rng;
 use obelysk_cuda::estimate::GpuSpec;
 use obelysk_cuda::{CudaBackend, Device};
 use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_model::{WeightSource as _, preset};
-use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::circuit::{self, PublicInput, Sequence, exp_tables};
-use obelysk_protocol::field::QM31;
 use obelysk_shard::kernels::proof::ProofKernels as _;
 use obelysk_test_gpu::estimate::Tracer;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// log2 of the number of rows to which columns and chips are cut.
 const ROWS_LOG: usize = 7;
-/// The most PTX instructions that any warp may execute in a round of a short chip. A monomial takes
-/// about 150 of them.
-const MAX_WARP_INSTRUCTIONS: u64 = 6000;
-
-type Terms = Vec<(QM31, Vec<Source>)>;
+/// The most PTX instructions that any warp may execute in a stage of a short chip. A monomial takes
+/// up to 700 of them.
+const MAX_WARP_INSTRUCTIONS: u64 = 10_000;
 
 /// Returns the circuit of a layer, with its columns cut.
 fn layer_circuit(tokens: u32) -> Circuit {
@@ -74,16 +70,10 @@ pub fn llama_chips<D: Device>(backend: &CudaBackend<D>) {
     let mut rng = Rng::new(31);
     let circuit = layer_circuit(1024);
     let columns = random_columns(backend, &circuit, &mut rng);
-    for (log, terms) in chips(&circuit, &mut rng) {
-        check_chip(
-            backend,
-            &circuit,
-            log.min(ROWS_LOG),
-            &terms,
-            &columns,
-            &mut rng,
-        );
-    }
+    let chips = chips(&circuit, &mut rng).into_iter();
+    let cut = chips.map(|(log, terms)| (log.min(ROWS_LOG), terms));
+    let plan = random_plan(&circuit, cut, &mut rng);
+    check_final_rounds(backend, &circuit, &plan, &columns, &mut rng);
 }
 
 #[test]
@@ -94,20 +84,18 @@ fn no_thread_walks_through_all_monomials_of_a_short_chip() {
     let mut rng = Rng::new(32);
     let circuit = layer_circuit(1024);
     let (_, columns) = random_columns(&backend, &circuit, &mut rng);
-    let terms = &chips(&circuit, &mut rng)[&ROWS_LOG];
-    assert!(terms.len() > 9000);
+    let chip = chips(&circuit, &mut rng).remove_entry(&ROWS_LOG).unwrap();
+    assert!(chip.1.len() > 9000);
+    let plan = random_plan(&circuit, [chip], &mut rng);
     backend.device().set_recording(true);
-    let mut chip = backend.chip(&circuit, ROWS_LOG, terms, &columns);
-    for round in (0..ROWS_LOG).rev() {
-        backend.chip_round(&chip, &backend.vector(&rng.felts(1 << round)));
-        backend.chip_fold(&mut chip, rng.felt());
-    }
-    backend.chip_value(&chip);
+    let mut rounds = backend.final_rounds(&circuit, &plan, &columns);
+    let r = rng.felts(ROWS_LOG);
+    (0..=ROWS_LOG).for_each(|j| drop(rounds.sums(&r[..j])));
     let kernels = backend.device().take_estimate().kernels;
     assert!(
         kernels
             .iter()
-            .any(|kernel| kernel.kernel == "chip_round_ext")
+            .any(|kernel| kernel.kernel == "gram_tables_ext")
     );
     for kernel in kernels {
         assert!(kernel.longest_warp <= MAX_WARP_INSTRUCTIONS, "{kernel:?}");

@@ -197,8 +197,8 @@ fn parity_tests_launch_every_kernel() {
         all
     );
     let sharded_kernels = [
-        "chip_round_base",
-        "chip_round_ext",
+        "gram_tables_base",
+        "linear_tables_ext",
         "claim_vectors",
         "gkr_bind_ext",
     ];

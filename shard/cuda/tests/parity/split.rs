@@ -33,10 +33,10 @@ fn eight_gpus_divide_memory_and_work_of_a_layer() {
     let peak_bytes = gpus.iter().map(|gpu| gpu.gpu_bytes).max().unwrap();
     // Expresses a GPU's count in tenths of an equal share of the single-GPU count.
     let tenths = |per_gpu: usize, single_total: usize| 10 * per_gpu * count / single_total;
-    // Memory is divided less well than work, because a range check takes 24 bytes on one GPU, and
+    // Memory is divided less well than work, because a range check takes 16 bytes on one GPU, and
     // 56 in a split segment.
     assert!(
-        tenths(peak_bytes, single_gpu[0].gpu_bytes) < 22,
+        tenths(peak_bytes, single_gpu[0].gpu_bytes) < 26,
         "{peak_bytes} bytes"
     );
     assert!(
@@ -55,10 +55,10 @@ fn eight_gpus_divide_memory_and_work_of_a_layer() {
     assert!(gpus[1..].iter().all(|gpu| tenths(
         gpu.segments[1].allocated_bytes,
         single.counts.allocated_bytes
-    ) < 16));
+    ) < 21));
     assert!(
         max_per_gpu(|c| c.allocated_bytes)
-            < single.counts.allocated_bytes / count + single.counts.allocated_bytes / 3
+            < single.counts.allocated_bytes / count + single.counts.allocated_bytes / 2
     );
     assert!(
         total.committed_twice_bytes == 0

@@ -4,6 +4,7 @@ use crate::stand_in::{assert_fault_is_reported, on_stand_in, open, real_or_stand
 use obelysk_cuda::device::{Arg, LaunchShape, QUEUED_BYTES};
 use obelysk_cuda::gpu::{Gpu, GpuMemory, GpuModule};
 use obelysk_cuda::{CudaBackend, Device as _, DeviceError, is_responsive, self_test};
+use obelysk_shard::kernels::InFlight;
 use obelysk_test_driver::{Setting, StandIn};
 
 /// A kernel in which each of a warp's threads increments one word.
@@ -69,6 +70,44 @@ fn copies_of_any_size_arrive_in_order_on_a_gpu() {
             assert!(received == expected[4..], "{bytes} bytes");
         }
     }
+}
+
+/// There are more threads than pinned buffers, and the large copies take several each.
+#[test]
+fn tasks_in_flight_get_their_own_bytes_and_pass_on_a_failure_on_a_gpu() {
+    let Some([gpu]) = real_or_stand_in() else {
+        return;
+    };
+    let module = compile_increment(&gpu);
+    let round_trip = |number: usize| {
+        let mut expected = vec![number as u8; [WARP_BYTES, 1 << 17, 5 << 20][number % 3]];
+        let memory = gpu.allocate(expected.len()).unwrap();
+        gpu.upload(&memory, 0, &expected).unwrap();
+        increment(&gpu, &module, &memory).unwrap();
+        (0..WARP_BYTES)
+            .step_by(4)
+            .for_each(|low| expected[low] += 1);
+        let mut received = vec![0; expected.len()];
+        gpu.download(&memory, 0, &mut received).unwrap();
+        assert!(received == expected, "{number}");
+    };
+    let tasks = InFlight {
+        count: 24,
+        threads: 12,
+        task: &round_trip,
+    };
+    gpu.run_in_flight(tasks);
+    let fail = |number: usize| {
+        if number == 7 {
+            std::panic::resume_unwind(Box::new(DeviceError::NoDriver));
+        }
+    };
+    let failing = InFlight {
+        task: &fail,
+        ..tasks
+    };
+    let outcome = obelysk_cuda::attempt(|| gpu.run_in_flight(failing));
+    assert_eq!(outcome, Err(DeviceError::NoDriver));
 }
 
 #[test]

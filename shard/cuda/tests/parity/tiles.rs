@@ -13,13 +13,15 @@ use obelysk_shard::kernels::{CodeShape, CommitKernels as _, Masks};
 use obelysk_test_gpu::estimate::Tracer;
 
 /// Checks products with weights of two digits. The sizes end inside a thread block, a warp and a
-/// stage, and one case has planes that are not aligned.
+/// stage. One case has planes that are not aligned, and the longest are divided among blocks.
 pub fn weight_products<D: Device>(backend: &CudaBackend<D>) {
     for (inputs, outputs, tile_logs, columns, gap) in [
         (80, 130, (4, 1), 67, 16),
         (192, 3, (6, 0), 1, 0),
         (32, 8, (5, 2), 9, 4),
         (1024, 2, (7, 1), 2, 0),
+        (1040, 9, (4, 0), 3, 0),
+        (144, 70, (4, 1), 130, 0),
     ] {
         let mut rng = Rng::new(inputs as u64);
         let shape = MatrixShape { inputs, outputs };
@@ -28,7 +30,7 @@ pub fn weight_products<D: Device>(backend: &CudaBackend<D>) {
         let edge = [i16::MIN, i16::MAX, 255, -1, 128];
         let value = |i: usize| edge.get(i % 11).copied().unwrap_or(rng.next() as i16);
         let mut x: Vec<i16> = (0..inputs * columns).map(value).collect();
-        // In the longest case every sum wraps, also that of a single digit.
+        // In this case every sum wraps, also that of a single digit.
         if inputs == 1024 {
             stack.fill(i8::MIN);
             x.fill(i16::MIN + 255);
@@ -51,10 +53,10 @@ pub fn weight_products<D: Device>(backend: &CudaBackend<D>) {
     }
 }
 
-/// Checks opened symbols with and without masks: for rows too short for the matrix product, rows of
-/// one and of many chunks, and more positions than one product takes.
+/// Checks opened symbols with and without masks: for rows too short for the matrix product, and
+/// for longer ones at positions in any order, with a tail that ends inside its second part.
 pub fn weight_symbols<D: Device>(backend: &CudaBackend<D>) {
-    for (h, rows, position_count) in [(3, 3, 5), (4, 1, 515), (9, 9, 35), (13, 1, 1), (5, 2, 0)] {
+    for (h, rows, position_count) in [(3, 3, 5), (4, 1, 515), (12, 1, 35), (5, 2, 0)] {
         let code = CodeShape { h, blowup_log: 2 };
         let mut rng = Rng::new(h.into());
         let mut values = rng.bytes((2 * rows) << h);
@@ -64,7 +66,7 @@ pub fn weight_symbols<D: Device>(backend: &CudaBackend<D>) {
             .collect();
         let masks = Masks {
             key: Key::new([h as u8; 32]),
-            tail: 4,
+            tail: if h < 12 { 4 } else { 40 },
             salt: 3,
         };
         let on_device = backend.int8(values.clone());
@@ -90,11 +92,14 @@ fn tiles_are_multiplied_without_tensor_cores_too() {
         source::text()
     );
     let kernels = [
+        "clear",
         "split_columns",
         "multiply_tiles",
         "multiply_each",
-        "basis_bytes",
-        "chunk_symbols",
+        "encode_int8_first",
+        "gather_leaves",
+        "run_bases",
+        "weight_symbols",
         "join_symbols",
         "tail_symbols",
         "key_symbols",
@@ -107,9 +112,9 @@ fn tiles_are_multiplied_without_tensor_cores_too() {
 }
 
 /// The weights are larger than the L2 cache, so the cost model counts repeated loads as memory
-/// traffic. The basis and the chunks' sums add a few percent.
+/// traffic. The chunks' sums add a little.
 #[test]
-fn opening_loads_the_weights_once_for_every_32_positions() {
+fn opening_loads_the_weights_once_for_every_32_slots() {
     const WEIGHT_BYTES: usize = 128 << 20;
     let Some(_) = host() else { return };
     let tracer = Tracer::new(GpuSpec::named("h100").unwrap(), cache_folder()).unwrap();
@@ -120,7 +125,7 @@ fn opening_loads_the_weights_once_for_every_32_positions() {
         blowup_log: 2,
     };
     backend.device().set_recording(true);
-    for (position_count, max_ratio) in [(32, 1.25), (240, 8.5)] {
+    for (position_count, max_ratio) in [(32, 1.25), (240, 4.5)] {
         let positions: Vec<usize> = (0..position_count).map(|i| 17_389 * i).collect();
         backend.symbols_int8(&weights, code, &positions);
         let kernels = backend.device().take_estimate().kernels;

@@ -61,7 +61,7 @@ pub fn registration_trees<D: Device>(backend: &CudaBackend<D>) {
 #[test]
 fn weights_need_not_fit_on_the_device() {
     let Some(host) = host() else { return };
-    let task = task(6, 1000, 2);
+    let task = task(6, 4000, 2);
     let backend = CudaBackend::new(host.with_budget(task.rows.bytes.len() / 2));
     assert_matches_cpu::<Blake2s, _>(&backend, &task);
     let full = CudaBackend::new(host.with_budget(0)).weight_tree(Blake2s::ID, &task, None);

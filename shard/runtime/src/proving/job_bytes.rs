@@ -21,6 +21,7 @@
 
 use super::link_spec::LinkSpec;
 use crate::ungrouped::modes::JobMode;
+use obelysk_net::service::stages::{from_payload, to_payload};
 use obelysk_protocol::PROTOCOL_VERSION;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
 use obelysk_protocol::circuit::lists::MAX_OUTPUT_VALUES;
@@ -444,6 +445,10 @@ const fn value_bytes(descriptor: &Descriptor) -> usize {
 /// these activations, not secret weights or text.
 #[must_use]
 pub fn hidden_to_bytes(descriptor: &Descriptor, hidden: &[i32]) -> Vec<u8> {
+    // A GPU waits for the states of int16 decoders, which are converted at the speed of a copy.
+    if value_bytes(descriptor) == size_of::<i32>() {
+        return to_payload(hidden);
+    }
     hidden
         .iter()
         .flat_map(|v| v.to_le_bytes().into_iter().take(value_bytes(descriptor)))
@@ -466,6 +471,9 @@ pub fn hidden_from_bytes(
             what: "hidden state",
             cause,
         });
+    }
+    if size == size_of::<i32>() {
+        return Ok(from_payload(data));
     }
     // The last byte carries the sign.
     let value = |b: &[u8]| {

@@ -1,7 +1,7 @@
 //! Implements [`IndexKernels`] in the simplest way.
 
 use super::Reference;
-use crate::kernels::indices::{IndexKernels, summed_vars};
+use crate::kernels::indices::{IndexKernels, WeightedColumns, summed_vars};
 use crate::kernels::proof::ProofKernels;
 use obelysk_protocol::circuit::int16::Mass;
 use obelysk_protocol::circuit::segment::{Coord, Eval};
@@ -42,15 +42,11 @@ impl IndexKernels<Self> for Reference {
         columns.iter().map(both).collect()
     }
 
-    fn add_to_histogram(
-        &self,
-        columns: &[&Vec<M31>],
-        point: &[QM31],
-        factor: QM31,
-        histogram: &mut [QM31],
-    ) {
-        for (index, weight) in indices(columns).zip(eq_vector(point)) {
-            histogram[index as usize % histogram.len()] += factor * weight;
+    fn add_to_histogram(&self, trees: &[WeightedColumns<'_, Vec<M31>>], histogram: &mut [QM31]) {
+        for tree in trees {
+            for (index, weight) in indices(&tree.columns).zip(eq_vector(tree.point)) {
+                histogram[index as usize % histogram.len()] += tree.factor * weight;
+            }
         }
     }
 

@@ -2,13 +2,15 @@
 //! results define the correct output of each kernel.
 
 use super::Reference;
+use crate::kernels::chips::{ChipKernels, SingleRounds};
 use crate::kernels::indices::IndexKernels;
-use crate::kernels::proof::{Evals, MatrixLocation, ProofKernels};
+use crate::kernels::proof::{Evals, FinalRounds, MatrixLocation, ProofKernels};
 use crate::kernels::rows::{derived_rows, split_index_bits};
 use obelysk_protocol::circuit::expr::{Expr, Source};
 use obelysk_protocol::circuit::segment::{Circuit, Coord, Eval, LeafKind, MatrixShape};
 use obelysk_protocol::field::{M31, ONE, QM31, ZERO, eq_vector, fold, inner, signed, signed_ext};
 use obelysk_protocol::verifier::VerifyError;
+use obelysk_protocol::verifier::plan::Plan;
 use obelysk_protocol::verifier::points::Points;
 use obelysk_protocol::verifier::product::powers;
 use std::borrow::Cow;
@@ -75,7 +77,6 @@ impl ProofKernels for Reference {
     type Ext = Vec<QM31>;
     type Fractions = (Vec<QM31>, Vec<QM31>);
     type Layer = Layer;
-    type Chip = Chip;
     type Weights = Vec<i8>;
 
     fn column(&self, values: &[M31]) -> Vec<M31> {
@@ -98,10 +99,6 @@ impl ProofKernels for Reference {
         eq_vector(point)
     }
 
-    fn drop_low(&self, v: &Vec<QM31>) -> Vec<QM31> {
-        v.as_chunks::<2>().0.iter().map(|p| p[0] + p[1]).collect()
-    }
-
     fn fold(&self, v: &Vec<QM31>, r: QM31) -> Vec<QM31> {
         fold(v, r)
     }
@@ -118,22 +115,6 @@ impl ProofKernels for Reference {
             .iter()
             .zip(eq)
             .fold(ZERO, |acc, (&c, &e)| acc + e * c)
-    }
-
-    fn combine(&self, n: usize, terms: &[(&Vec<M31>, QM31)]) -> Vec<QM31> {
-        (0..1usize << n)
-            .map(|i| terms.iter().fold(ZERO, |acc, (col, w)| acc + *w * col[i]))
-            .collect()
-    }
-
-    fn linear_round(&self, rest: &Vec<QM31>, l: &Vec<QM31>) -> [QM31; 2] {
-        [0, 1].map(|x| {
-            l.as_chunks::<2>()
-                .0
-                .iter()
-                .zip(rest)
-                .fold(ZERO, |acc, (p, &e)| acc + e * p[x])
-        })
     }
 
     fn product_round(&self, factors: &[&Vec<QM31>]) -> Evals {
@@ -386,6 +367,39 @@ impl ProofKernels for Reference {
             .chunks_exact(eq.len())
             .map(|tile| inner(tile, &eq))
             .collect()
+    }
+
+    fn final_rounds<'a>(
+        &'a self,
+        circuit: &'a Circuit,
+        plan: &'a Plan,
+        columns: &'a [Vec<M31>],
+    ) -> Box<dyn FinalRounds + 'a> {
+        Box::new(SingleRounds::new(self, circuit, plan, columns))
+    }
+}
+
+impl ChipKernels for Reference {
+    type Chip = Chip;
+
+    fn drop_low(&self, v: &Vec<QM31>) -> Vec<QM31> {
+        v.as_chunks::<2>().0.iter().map(|p| p[0] + p[1]).collect()
+    }
+
+    fn combine(&self, n: usize, terms: &[(&Vec<M31>, QM31)]) -> Vec<QM31> {
+        (0..1usize << n)
+            .map(|i| terms.iter().fold(ZERO, |acc, (col, w)| acc + *w * col[i]))
+            .collect()
+    }
+
+    fn linear_round(&self, rest: &Vec<QM31>, l: &Vec<QM31>) -> [QM31; 2] {
+        [0, 1].map(|x| {
+            l.as_chunks::<2>()
+                .0
+                .iter()
+                .zip(rest)
+                .fold(ZERO, |acc, (p, &e)| acc + e * p[x])
+        })
     }
 
     fn chip(

@@ -477,18 +477,26 @@ impl CommitKernels for Simd {
         int8::partials(int8::Path::best(), rows, point)
     }
 
-    fn sum_slots(&self, v: &SimdExt, weights: &[QM31]) -> SimdExt {
-        if v.len / weights.len() < N_LANES {
-            return SimdExt::from_host(&Reference.sum_slots(&v.to_host(), weights));
-        }
-        ext::sum_slots(self.registers, v, weights)
+    fn sum_slots(&self, terms: &[(&SimdExt, Vec<QM31>)]) -> Vec<Vec<QM31>> {
+        let sum = |(v, weights): &(&SimdExt, Vec<QM31>)| {
+            if v.len / weights.len() < N_LANES {
+                return Reference
+                    .sum_slots(&[(&v.to_host(), weights.clone())])
+                    .concat();
+            }
+            ext::sum_slots(self.registers, v, weights).to_host()
+        };
+        terms.iter().map(sum).collect()
     }
 
-    fn evaluate_slots(&self, v: &SimdExt, point: &[QM31]) -> SimdExt {
-        if 1 << point.len() < N_LANES {
-            return SimdExt::from_host(&Reference.evaluate_slots(&v.to_host(), point));
-        }
-        ext::evaluate_slots(self.registers, v, point)
+    fn evaluate_slots(&self, vectors: &[SimdExt], point: &[QM31]) -> Vec<Vec<QM31>> {
+        let evaluate = |v: &SimdExt| {
+            if 1 << point.len() < N_LANES {
+                return Reference.evaluate_slots(&[v.to_host()], point).concat();
+            }
+            ext::evaluate_slots(self.registers, v, point).to_host()
+        };
+        vectors.iter().map(evaluate).collect()
     }
 
     fn outer(&self, low: &[QM31], high: &[QM31]) -> SimdExt {

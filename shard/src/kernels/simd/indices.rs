@@ -5,7 +5,7 @@ use super::fractions::Fractions;
 use super::leaves::Leaves;
 use super::proof::Column;
 use super::{Simd, SimdExt};
-use crate::kernels::indices::{IndexKernels, summed_vars};
+use crate::kernels::indices::{IndexKernels, WeightedColumns, summed_vars};
 use crate::packed::wide::WideSum;
 use crate::packed::{
     Multiplier, N_LANES, PackedM31, PackedQM31, Registers, Unit, cast_packs, vectorised,
@@ -60,34 +60,9 @@ impl IndexKernels<Self> for Simd {
         Ok(columns.par_iter().map(vectors).into_vec())
     }
 
-    fn add_to_histogram(
-        &self,
-        columns: &[&Column],
-        point: &[QM31],
-        factor: QM31,
-        histogram: &mut [QM31],
-    ) {
-        // A weight is the product of one for the place in a run, and one for the run.
-        let (low, high) = point.split_at(RUN_LOG);
-        let low = eq(self.registers, low);
-        let runs = columns.iter().flat_map(|it| it.packs.chunks(RUN_PACKS));
-        let runs: Vec<(&[PackedM31], QM31)> = runs.zip(eq_vector(high)).collect();
-        let rows = histogram.len();
-        let max_tasks = (runs.len() << RUN_LOG) / (MIN_SCORES_PER_ROW * rows);
-        let tasks = max_tasks.clamp(1, rayon::current_num_threads());
-        let task = |runs: &[(&[PackedM31], QM31)]| {
-            let mut sums = vec![Coordinates::default(); rows];
-            vectorised!(self.registers, U => for &(indices, weight) in runs {
-                let weight = Multiplier::<U>::new(multiply(weight, factor));
-                add_run(cast_slice(indices), cast_packs::<_, U>(&low.packs), &weight, &mut sums);
-            });
-            sums
-        };
-        let parts = runs.par_chunks(runs.len().div_ceil(tasks).max(1));
-        for sums in parts.map(task).into_vec() {
-            for (row, sum) in histogram.iter_mut().zip(sums) {
-                *row += QM31::from_m31_array(sum.map(M31::partial_reduce));
-            }
+    fn add_to_histogram(&self, trees: &[WeightedColumns<'_, Column>], histogram: &mut [QM31]) {
+        for tree in trees {
+            add_tree(self.registers, tree, histogram);
         }
     }
 
@@ -139,6 +114,35 @@ fn entry_sums(
     sums
 }
 
+/// Adds the weights of one tree's indices to their rows.
+fn add_tree(registers: Registers, tree: &WeightedColumns<'_, Column>, histogram: &mut [QM31]) {
+    // A weight is the product of one for the place in a run, and one for the run.
+    let (low, high) = tree.point.split_at(RUN_LOG);
+    let low = eq(registers, low);
+    let runs = tree
+        .columns
+        .iter()
+        .flat_map(|it| it.packs.chunks(RUN_PACKS));
+    let runs: Vec<(&[PackedM31], QM31)> = runs.zip(eq_vector(high)).collect();
+    let rows = histogram.len();
+    let max_tasks = (runs.len() << RUN_LOG) / (MIN_SCORES_PER_ROW * rows);
+    let tasks = max_tasks.clamp(1, rayon::current_num_threads());
+    let task = |runs: &[(&[PackedM31], QM31)]| {
+        let mut sums = vec![Coordinates::default(); rows];
+        vectorised!(registers, U => for &(indices, weight) in runs {
+            let weight = Multiplier::<U>::new(multiply(weight, tree.factor));
+            add_run(cast_slice(indices), cast_packs::<_, U>(&low.packs), &weight, &mut sums);
+        });
+        sums
+    };
+    let parts = runs.par_chunks(runs.len().div_ceil(tasks).max(1));
+    for sums in parts.map(task).into_vec() {
+        for (row, sum) in histogram.iter_mut().zip(sums) {
+            *row += QM31::from_m31_array(sum.map(M31::partial_reduce));
+        }
+    }
+}
+
 /// Adds `factor weights[i]` to row `indices[i]`.
 #[inline(always)]
 fn add_run<U: Unit>(
@@ -170,8 +174,7 @@ mod tests {
     use super::*;
     use crate::kernels::proof::ProofKernels;
     use crate::kernels::reference::Reference;
-    use crate::prover::blinder::Blinder;
-    use crate::prover::logup::prove_layers;
+    use crate::prover::logup::{TreeShape, prove_trees};
     use crate::prover::tests::Rng;
     use obelysk_protocol::circuit::segment::log2_ceil;
     use obelysk_protocol::circuit::shape::{join, kappa, rho};
@@ -213,7 +216,12 @@ mod tests {
             backend.first(&variables.fold(vector, |vector, &r| backend.fold(&vector, r)))
         };
         let mut histogram = vec![rng.felt(); 1 << INDEX_LOG];
-        backend.add_to_histogram(&columns, &point, rng.felt(), &mut histogram);
+        let tree = WeightedColumns {
+            columns: columns.clone(),
+            point: &point,
+            factor: rng.felt(),
+        };
+        backend.add_to_histogram(&[tree], &mut histogram);
         let denominators: Vec<_> = histogram.iter().map(|_| rng.felt()).collect();
         let mut plain = vec![backend.fractions(&histogram, &denominators)];
         for below in 0..INDEX_LOG - 1 {
@@ -222,8 +230,14 @@ mod tests {
         let weighted = backend.weighted_tree(&columns, rng.felt(), &point);
         let prove = |(layers, weights): (Vec<K::Fractions>, &[QM31])| {
             let transcript = &mut Transcript::<Blake2s>::new("test");
-            let layers = layers.into_iter().map(Some).collect();
-            prove_layers(transcript, backend, layers, weights, &mut Blinder::Clear).0
+            let shape = TreeShape {
+                depth: layers.len(),
+                odd_weights: weights,
+            };
+            let layers = &mut layers.into_iter().rev();
+            prove_trees(transcript, backend, &[shape], layers)
+                .swap_remove(0)
+                .0
         };
         Results {
             largest: backend.largest_index(&columns),

@@ -10,8 +10,9 @@ use super::leaves::Leaves;
 use super::products::product_evals;
 use super::shared::{SharedPacks, StackedRows};
 use super::{Simd, SimdExt, ext, int8, int16};
+use crate::kernels::chips::{ChipKernels, SingleRounds};
 use crate::kernels::indices::IndexKernels;
-use crate::kernels::proof::{Evals, FoldedWeights, MatrixLocation, ProofKernels, Sum};
+use crate::kernels::proof::{Evals, FinalRounds, FoldedWeights, MatrixLocation, ProofKernels, Sum};
 use crate::kernels::reference::Reference;
 use crate::kernels::rows::split_index_bits;
 use crate::packed::wide::{Term, WideSum};
@@ -22,6 +23,7 @@ use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{Circuit, Coord, Eval, MatrixShape};
 use obelysk_protocol::field::{M31, ONE, QM31, ZERO, eq_vector, signed_ext};
 use obelysk_protocol::verifier::VerifyError;
+use obelysk_protocol::verifier::plan::Plan;
 use obelysk_protocol::verifier::points::Points;
 use std::borrow::Cow;
 
@@ -61,7 +63,6 @@ impl ProofKernels for Simd {
     type Ext = SimdExt;
     type Fractions = Fractions;
     type Layer = Layer;
-    type Chip = Chip;
     type Weights = Vec<i8>;
 
     fn column(&self, values: &[M31]) -> Column {
@@ -98,14 +99,6 @@ impl ProofKernels for Simd {
             packs: values.packs.repeat(1 << (vars - period)),
             len: 1 << vars,
         }
-    }
-
-    fn drop_low(&self, v: &SimdExt) -> SimdExt {
-        drop_low(self.registers, v)
-    }
-
-    fn drop_low_all(&self, vectors: &mut [&mut SimdExt]) {
-        vectors.par_iter_mut().for_each(|v| **v = self.drop_low(v));
     }
 
     fn fold(&self, v: &SimdExt, r: QM31) -> SimdExt {
@@ -146,42 +139,6 @@ impl ProofKernels for Simd {
 
     fn evaluate(&self, column: &Column, eq: &SimdExt) -> QM31 {
         inner_products(self.registers, &[&column.packs], &eq.packs)[0]
-    }
-
-    fn combine(&self, n: usize, terms: &[(&Column, QM31)]) -> SimdExt {
-        let terms: Vec<_> = terms.iter().map(|&(col, w)| (&*col.packs, w)).collect();
-        combination(self.registers, 1 << n, &terms)
-    }
-
-    fn combine_all(
-        &self,
-        combinations: &[crate::kernels::proof::Combination<'_, Column>],
-    ) -> Vec<SimdExt> {
-        combinations
-            .par_iter()
-            .map(|sum| self.combine(sum.log_size, &sum.terms))
-            .into_vec()
-    }
-
-    fn linear_round(&self, eq_rest: &SimdExt, linear: &SimdExt) -> [QM31; 2] {
-        let task = |(e, l): (&[PackedQM31], &[PackedQM31])| {
-            vectorised!(self.registers, U => {
-                let mut sums = [WideSum::<U>::zero(); 2];
-                for (e, l) in cast_packs::<_, U>(e).iter().zip(cast_packs::<_, U>(l).as_chunks::<2>().0) {
-                    let (even, odd) = l[0].deinterleave(l[1]);
-                    sums[0].add_product(&even, e);
-                    sums[1].add_product(&odd, e);
-                }
-                [sums[0].total(), sums[1].total()]
-            })
-        };
-        sum_tasks(
-            eq_rest
-                .packs
-                .par_chunks(PACKS_PER_TASK)
-                .zip(in_pairs(&linear.packs).par_chunks(2 * PACKS_PER_TASK))
-                .map(task),
-        )
     }
 
     fn product_round(&self, factors: &[&SimdExt]) -> Evals {
@@ -438,6 +395,49 @@ impl ProofKernels for Simd {
             .with_min_len(PACKS_PER_TASK.div_ceil(e.len))
             .map(value)
             .collect()
+    }
+
+    fn final_rounds<'a>(
+        &'a self,
+        circuit: &'a Circuit,
+        plan: &'a Plan,
+        columns: &'a [Column],
+    ) -> Box<dyn FinalRounds + 'a> {
+        Box::new(SingleRounds::new(self, circuit, plan, columns))
+    }
+}
+
+impl ChipKernels for Simd {
+    type Chip = Chip;
+
+    fn drop_low(&self, v: &SimdExt) -> SimdExt {
+        drop_low(self.registers, v)
+    }
+
+    fn combine(&self, n: usize, terms: &[(&Column, QM31)]) -> SimdExt {
+        let terms: Vec<_> = terms.iter().map(|&(col, w)| (&*col.packs, w)).collect();
+        combination(self.registers, 1 << n, &terms)
+    }
+
+    fn linear_round(&self, eq_rest: &SimdExt, linear: &SimdExt) -> [QM31; 2] {
+        let task = |(e, l): (&[PackedQM31], &[PackedQM31])| {
+            vectorised!(self.registers, U => {
+                let mut sums = [WideSum::<U>::zero(); 2];
+                for (e, l) in cast_packs::<_, U>(e).iter().zip(cast_packs::<_, U>(l).as_chunks::<2>().0) {
+                    let (even, odd) = l[0].deinterleave(l[1]);
+                    sums[0].add_product(&even, e);
+                    sums[1].add_product(&odd, e);
+                }
+                [sums[0].total(), sums[1].total()]
+            })
+        };
+        sum_tasks(
+            eq_rest
+                .packs
+                .par_chunks(PACKS_PER_TASK)
+                .zip(in_pairs(&linear.packs).par_chunks(2 * PACKS_PER_TASK))
+                .map(task),
+        )
     }
 
     fn chip(

@@ -5,6 +5,7 @@ use super::fractions::Nodes;
 use super::leaves::tests::test_circuit;
 use super::lines::{At, Form, Lines};
 use super::{Column, Simd};
+use crate::kernels::chips::ChipKernels;
 use crate::kernels::proof::{ProofKernels, Sum};
 use crate::kernels::reference::Reference;
 use crate::kernels::rows::table_column;
@@ -304,7 +305,7 @@ fn trees_of_every_small_size_match_the_reference() {
 }
 
 /// Returns every value of a chip's sumcheck and of the product of the same columns.
-fn short_sumcheck_values<K: ProofKernels>(backend: &K, log_size: usize) -> Vec<QM31> {
+fn short_sumcheck_values<K: ChipKernels>(backend: &K, log_size: usize) -> Vec<QM31> {
     let mut rng = Rng::new(17);
     let (circuit, _) = test_circuit(&mut rng);
     let columns = [(); 3].map(|()| backend.column(&rng.rows(1, log_size as u32)));
@@ -338,7 +339,7 @@ fn short_sumcheck_values<K: ProofKernels>(backend: &K, log_size: usize) -> Vec<Q
 }
 
 /// Returns every value of the sumcheck of all products of two columns, whose lengths differ.
-fn periodic_sumcheck_values<K: ProofKernels>(backend: &K) -> Vec<QM31> {
+fn periodic_sumcheck_values<K: ChipKernels>(backend: &K) -> Vec<QM31> {
     let mut rng = Rng::new(29);
     let (circuit, _) = test_circuit(&mut rng);
     let columns = [9, 9, 8, 7, 5, 5, 4, 3].map(|log| backend.column(&rng.rows(1, log)));

@@ -317,10 +317,6 @@ impl<S: HashSuite> AggregatorRounds<S> {
             zeta,
             ..
         } = self;
-        // eq(ζ, ·) is the outer product of the vectors of ζ's halves, so only those two are
-        // computed here, and the backend expands them.
-        let (low, high) = zeta.split_at(zeta.len() / 2);
-        let eq = backend.outer(&eq_vector(low), &eq_vector(high));
         let deliveries = vec![0; oracles.segments.len()];
         Ok(AggregatorFold {
             transcript,
@@ -331,7 +327,7 @@ impl<S: HashSuite> AggregatorRounds<S> {
             values,
             theta_nonces,
             theta: eq_vector(&theta),
-            eq,
+            eq: None,
             deliveries,
             sum: None,
         })
@@ -351,8 +347,8 @@ pub(crate) struct AggregatorFold<S: HashSuite, B: CommitKernels> {
     theta_nonces: Vec<u64>,
     /// The coefficient of each oracle in the combined row.
     theta: Vec<QM31>,
-    /// `eq(ζ, ·)`.
-    eq: B::Ext,
+    /// `eq(ζ, ·)`, once a share has been checked.
+    eq: Option<B::Ext>,
     /// Number of shares received from each segment.
     deliveries: Vec<u32>,
     /// The sum of the shares so far.
@@ -397,7 +393,11 @@ impl<S: HashSuite, B: CommitKernels> AggregatorFold<S, B> {
             });
         }
         *deliveries += 1;
-        if value_at(backend, share, &self.eq)
+        // eq(ζ, ·) is the outer product of the vectors of ζ's halves, so only those two are
+        // computed here, and the backend expands them.
+        let (low, high) = self.zeta.split_at(self.zeta.len() / 2);
+        let eq = (self.eq).get_or_insert_with(|| backend.outer(&eq_vector(low), &eq_vector(high)));
+        if value_at(backend, share, eq)
             != inner(
                 self.oracles.segment_slice(&self.theta, segment),
                 self.oracles.segment_slice(&self.values, segment),

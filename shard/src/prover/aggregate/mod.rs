@@ -112,9 +112,10 @@ pub(crate) fn run_until_queries<'a, S: HashSuite, B: CommitKernels>(
 
     // Step 3: the combined row `G = sum_{l, o} eq(θ, (l, o)) F_{l,o}`, for a new random point `θ`.
     let mut aggregator = aggregator.values(main_backend, &values)?;
-    if main_backend.own_memory().is_none() {
-        // In host memory, one pass sums all rows. There is no device to blame for a wrong share,
-        // and the queries still check the sum.
+    let is_one_device = backends.iter().all(|&it| std::ptr::eq(it, main_backend));
+    if is_one_device || main_backend.own_memory().is_none() {
+        // One pass sums all rows. There is no other device to blame for a wrong share, and the
+        // queries still check the sum.
         let all_rows = FoldedPart::joined(parts);
         let sum = all_rows.fold(main_backend, aggregator.thetas());
         aggregator.summed_shares(sum);

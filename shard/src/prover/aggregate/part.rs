@@ -54,8 +54,10 @@ impl<B: CommitKernels> SegmentPart<B> {
 
     /// Starts the joint sumcheck, given the batching coefficient of each of the segment's oracles.
     pub fn start(self, backend: &B, delta: &[QM31]) -> PartRounds<B> {
+        let rows = &self.folded_rows;
+        let rounds = rows.first().map_or(0, |row| backend.ext_len(row).ilog2());
         PartRounds {
-            state: SegmentRounds::new(backend, &self.residuals, &self.folded_rows, delta),
+            state: SegmentRounds::new(backend, &self.residuals, rows, delta, rounds),
             folded_rows: self.folded_rows,
         }
     }
@@ -95,10 +97,9 @@ impl<B: CommitKernels> RoundState<B> {
 
     /// Binds the next variable.
     pub(crate) fn bind(&mut self, backend: &B, folded_rows: &[B::Ext], z: QM31) {
-        let vectors = self.kernels.iter().chain(self.current_rows(folded_rows));
-        let mut bound = backend.bind_all(&vectors.collect::<Vec<_>>(), z);
-        self.bound_rows = bound.split_off(self.kernels.len());
-        self.kernels = bound;
+        let vectors = self.current_rows(folded_rows).iter().chain(&self.kernels);
+        self.bound_rows = backend.bind_all(&vectors.collect::<Vec<_>>(), z);
+        self.kernels = self.bound_rows.split_off(folded_rows.len());
         self.challenge_count += 1;
     }
 
@@ -115,12 +116,10 @@ impl<B: CommitKernels> RoundState<B> {
         sum
     }
 
-    /// Returns the values of the folded rows at the joint point. All variables must be bound.
-    pub(crate) fn values(&self, backend: &B) -> Vec<QM31> {
-        self.bound_rows
-            .iter()
-            .map(|row| backend.to_host(row)[0])
-            .collect()
+    /// Returns the folded rows with the challenges so far bound.
+    pub(crate) fn bound_rows(&self, backend: &B, folded_rows: &[B::Ext]) -> Vec<Vec<QM31>> {
+        let rows = self.current_rows(folded_rows).iter();
+        rows.map(|row| backend.to_host(row)).collect()
     }
 
     fn current_rows<'a>(&'a self, folded_rows: &'a [B::Ext]) -> &'a [B::Ext] {
@@ -150,7 +149,7 @@ impl<B: CommitKernels> PartRounds<B> {
     /// Binds the last challenge and returns the values of the folded rows at the joint point.
     pub fn finish(mut self, backend: &B, challenge: QM31) -> (Vec<QM31>, FoldedPart<B>) {
         self.state.bind(backend, &self.folded_rows, challenge);
-        let values = self.state.values(backend);
+        let values = self.state.bound_rows(backend, &self.folded_rows).concat();
         (values, FoldedPart::new(self.folded_rows))
     }
 }

@@ -1,4 +1,4 @@
-//! Runs one segment's share of the joint sumcheck in the way that suits the backend. The caller
+//! Runs one segment's share of the joint sumcheck, or the sumcheck of the folds. The caller
 //! holds the folded rows, and may move them out of memory while they are not read.
 
 use super::factored::FactoredRounds;
@@ -13,26 +13,24 @@ pub(crate) struct SegmentRounds<B: CommitKernels>(Method<B>);
 /// The two ways to compute the same round polynomials.
 enum Method<B: CommitKernels> {
     WholeRows(RoundState<B>),
-    Factored(FactoredRounds<B>),
+    Factored(Box<FactoredRounds>),
 }
 
 impl<B: CommitKernels> SegmentRounds<B> {
-    /// Creates the state before the first round, given the batching coefficient of each of the
-    /// segment's oracles.
+    /// Creates the state before the first of `rounds` rounds, given the batching coefficient of each
+    /// of the segment's oracles.
     pub(crate) fn new(
         backend: &B,
         residuals: &[Residual],
         folded_rows: &[B::Ext],
         delta: &[QM31],
+        rounds: u32,
     ) -> Self {
-        // A GPU is fast on whole rows, and has no kernels that shorten them.
-        let factored = (backend.own_memory().is_none())
-            .then(|| FactoredRounds::new(backend, residuals, folded_rows, delta));
-        let on_whole_rows = || Method::WholeRows(RoundState::new(backend, residuals, delta));
         Self(
-            factored
-                .flatten()
-                .map_or_else(on_whole_rows, Method::Factored),
+            match FactoredRounds::new(backend, residuals, folded_rows, delta, rounds) {
+                Some(state) => Method::Factored(Box::new(state)),
+                None => Method::WholeRows(RoundState::new(backend, residuals, delta)),
+            },
         )
     }
 
@@ -48,15 +46,15 @@ impl<B: CommitKernels> SegmentRounds<B> {
     pub(crate) fn share(&self, backend: &B, folded_rows: &[B::Ext]) -> RoundPart {
         match &self.0 {
             Method::WholeRows(state) => state.share(backend, folded_rows),
-            Method::Factored(state) => state.share(backend),
+            Method::Factored(state) => state.share(),
         }
     }
 
-    /// Returns the values of the folded rows at the joint point. All variables must be bound.
-    pub(crate) fn values(&self, backend: &B) -> Vec<QM31> {
+    /// Returns the folded rows with all challenges bound, after the last round.
+    pub(crate) fn bound_rows(&self, backend: &B, folded_rows: &[B::Ext]) -> Vec<Vec<QM31>> {
         match &self.0 {
-            Method::WholeRows(state) => state.values(backend),
-            Method::Factored(state) => state.values(backend),
+            Method::WholeRows(state) => state.bound_rows(backend, folded_rows),
+            Method::Factored(state) => state.bound_rows(),
         }
     }
 }

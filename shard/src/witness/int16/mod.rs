@@ -30,7 +30,7 @@ use obelysk_protocol::field::M31;
 use row_blocks::{CellWriter, RowBlock, TraceRows, mapped, narrowed, runs};
 use std::convert::identity;
 
-pub(crate) use softmax::{ExpEntries, exp_entries};
+pub use softmax::{ExpEntries, exp_entries};
 pub(crate) use state::state_cells;
 
 /// The execution trace of one segment.

@@ -22,9 +22,15 @@ type Entries = [u32; 1 << EXP_LOG];
 
 /// An exponential table, with `p` and the step to `before` packed in one entry.
 #[derive(Clone, Copy)]
-pub(crate) struct ExpEntries(&'static Entries);
+pub struct ExpEntries(&'static Entries);
 
 impl ExpEntries {
+    /// Returns all entries, with `p` in the low 21 bits.
+    #[must_use]
+    pub const fn packed(self) -> &'static [u32] {
+        self.0
+    }
+
     /// Returns `p` and `before` at any distance.
     #[inline(always)]
     pub(crate) fn at(self, distance: u32) -> [u32; 2] {
@@ -38,7 +44,9 @@ const fn unpack(entry: u32) -> [u32; 2] {
     [p, p + (entry >> WEIGHT_BITS)]
 }
 
-pub(crate) fn exp_entries(mass: Mass) -> ExpEntries {
+/// Returns the table of this mass.
+#[must_use]
+pub fn exp_entries(mass: Mass) -> ExpEntries {
     fn pack(mass: Mass) -> Entries {
         let [at, before] = mass.exponentials();
         let step = |row: usize| (before[row] - at[row]).cast_unsigned();

@@ -45,6 +45,22 @@ unsafe extern "C" fn cuModuleGetFunction(
     })
 }
 
+/// Answers for the size of static shared memory. The interpreter enforces the limit on all of it.
+#[unsafe(no_mangle)]
+extern "C" fn cuFuncGetAttribute(out: Out<'_, c_int>, _attribute: c_int, function: usize) -> c_int {
+    call_on_gpu("cuFuncGetAttribute", |machine, _| {
+        machine.functions.get(function)?;
+        give(out, 0)
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn cuFuncSetAttribute(function: usize, _attribute: c_int, _value: c_int) -> c_int {
+    call_on_gpu("cuFuncSetAttribute", |machine, _| {
+        machine.functions.get(function).map(drop)
+    })
+}
+
 #[unsafe(no_mangle)]
 unsafe extern "C" fn cuLaunchKernel(
     function: usize,

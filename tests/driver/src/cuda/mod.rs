@@ -20,6 +20,7 @@ pub(crate) type Out<'a, T> = &'a mut MaybeUninit<T>;
 /// Values of `CUdevice_attribute`.
 const MEMORY_CLOCK_KHZ: c_int = 36;
 const MEMORY_BUS_BITS: c_int = 37;
+const MULTIPROCESSORS: c_int = 16;
 const ARCHITECTURE_MAJOR: c_int = 75;
 const ARCHITECTURE_MINOR: c_int = 76;
 const MEMORY_POOLS_SUPPORTED: c_int = 115;
@@ -126,7 +127,8 @@ extern "C" fn cuDeviceGetAttribute(out: Out<'_, c_int>, attribute: c_int, device
     call("cuDeviceGetAttribute", |_| match attribute {
         ARCHITECTURE_MAJOR => give(out, architecture / 10),
         ARCHITECTURE_MINOR => give(out, architecture % 10),
-        // The memory of an H100.
+        // The sizes of an H100.
+        MULTIPROCESSORS => give(out, 132),
         MEMORY_CLOCK_KHZ => give(out, 2_619_000),
         MEMORY_BUS_BITS => give(out, 5120),
         MEMORY_POOLS_SUPPORTED => give(out, 1),

@@ -157,8 +157,9 @@ pub fn estimate_group_on_each(
             opening_seconds: opening.wall_seconds,
             opening,
             peak_bytes: tracer.peak_bytes(),
-            weights_resident: repeated.uploaded_bytes + group.weight_bytes()
-                <= first_use.uploaded_bytes,
+            // A link's history has loaded the weights before its first use.
+            weights_resident: repeated.uploaded_bytes < group.weight_bytes() / layers
+                || repeated.uploaded_bytes + group.weight_bytes() <= first_use.uploaded_bytes,
             layer: LayerEstimate::new(first_use.divided_by(layers), repeated.divided_by(layers)),
         }
     };

@@ -8,6 +8,7 @@
 mod blank_model;
 mod cost;
 mod error;
+mod flight;
 mod group;
 mod phases;
 mod resources;
@@ -79,8 +80,9 @@ pub fn assumptions(spec: &GpuSpec) -> Vec<String> {
             COPY_BYTES_PER_SECOND / 1e9,
         ),
         format!(
-            "The host computes for {:.0} µs after each wait, as a server's core does on average. A \
-             second core is taken to build the next layer's circuit in time.",
+            "The host computes for {:.0} µs after each wait, as a server's core does on average. Other \
+             cores are taken to build circuits in time. Each span in flight has a core, and all \
+             share one queue.",
             timeline::ROUND_SECONDS * 1e6,
         ),
         format!(

@@ -2,6 +2,7 @@
 //! time goes.
 
 use super::cost::LaunchCost;
+use super::flight::{Flight, Step};
 use crate::host::DriverCalls;
 use obelysk_cuda::estimate::assumptions::{CALL_SECONDS, COPY_BYTES_PER_SECOND, WAIT_SECONDS};
 use obelysk_cuda::estimate::{PROVING_SLOWDOWN, TimeRange, upload_time};
@@ -161,6 +162,8 @@ impl Estimate {
 pub(super) struct Timeline {
     /// How long the work that is queued now will keep the GPU busy.
     backlog: TimeRange,
+    /// The steps of the tasks in flight, whose idle time is known only when all are recorded.
+    flight: Option<Flight>,
     phases: Vec<PhaseEstimate>,
     kernels: BTreeMap<[&'static str; 2], KernelEstimate>,
     calls: DriverCalls,
@@ -185,6 +188,10 @@ impl Timeline {
 
     /// Lets time pass on the host, and returns the part of it in which the GPU has no work.
     fn pass(&mut self, phase: &'static str, seconds: f64) -> f64 {
+        if let Some(flight) = &mut self.flight {
+            flight.push(phase, Step::Host(seconds));
+            return 0.0;
+        }
         let [idle, high_idle] = [&mut self.backlog.low, &mut self.backlog.high].map(|backlog| {
             let hidden = seconds.min(*backlog);
             *backlog -= hidden;
@@ -196,8 +203,33 @@ impl Timeline {
 
     /// Adds work to the GPU's queue.
     fn queue(&mut self, phase: &'static str, time: TimeRange) {
-        self.backlog = self.backlog + time;
+        match &mut self.flight {
+            Some(flight) => flight.push(phase, Step::Queue(time)),
+            None => self.backlog = self.backlog + time,
+        }
         self.phase(phase).high_wall_seconds += time.high;
+    }
+
+    /// Starts the next of several tasks, of which `threads` run at once.
+    pub(super) fn start_task(&mut self, threads: usize) {
+        let flight = self.flight.get_or_insert_with(|| Flight::new(threads));
+        flight.start_task();
+    }
+
+    /// Interleaves the tasks, and adds the time in which none of them keeps the GPU busy.
+    pub(super) fn end_flight(&mut self) {
+        let Some(flight) = self.flight.take() else {
+            return;
+        };
+        let backlog = self.backlog;
+        let low = flight.replay(backlog, |time| time.low, &mut |phase, seconds| {
+            self.phase(phase).idle_seconds += seconds;
+        });
+        let high = flight.replay(backlog, |time| time.high, &mut |phase, seconds| {
+            self.phase(phase).high_wall_seconds += seconds;
+        });
+        self.backlog.low = low;
+        self.backlog.high = high;
     }
 
     pub(super) fn add_measured_host_time(&mut self, phase: &'static str, seconds: f64) {
@@ -276,11 +308,15 @@ impl Timeline {
     }
 
     pub(super) fn wait(&mut self, phase: &'static str) {
-        self.backlog = TimeRange::default();
+        match &mut self.flight {
+            Some(flight) => flight.push(phase, Step::Wait),
+            None => self.backlog = TimeRange::default(),
+        }
         self.compute_on_host(phase, WAIT_SECONDS + ROUND_SECONDS);
     }
 
     pub(super) fn finish(mut self) -> Estimate {
+        self.end_flight();
         let mut total = PhaseEstimate {
             phase: "layer",
             ..PhaseEstimate::default()
@@ -337,5 +373,27 @@ mod tests {
         assert_eq!(estimate.total.wall_seconds.round(), 17.0);
         // Kernels of 13 s hide all of the second phase.
         assert_eq!(estimate.total.high_wall_seconds.round(), 31.0);
+    }
+
+    #[test]
+    fn tasks_in_flight_hide_each_others_host_work() {
+        let cost = LaunchCost {
+            seconds: 3.0,
+            ..LaunchCost::default()
+        };
+        let idle_seconds = |threads| {
+            let mut timeline = Timeline::default();
+            for _ in 0..2 {
+                timeline.start_task(threads);
+                for _ in 0..3 {
+                    timeline.launch("round", "kernel", cost);
+                    timeline.wait("round");
+                    timeline.compute_on_host("round", 2.0);
+                }
+            }
+            timeline.finish().total.idle_seconds.round()
+        };
+        // With two threads, only the host's very last step is left.
+        assert_eq!([1, 2].map(idle_seconds), [12.0, 2.0]);
     }
 }

@@ -10,6 +10,7 @@ use obelysk_cuda::device::{Arg, Device, DeviceError, DeviceInfo, LaunchShape};
 use obelysk_cuda::estimate::GpuSpec;
 use obelysk_cuda::source;
 use obelysk_ptx::{Fault, Memory};
+use obelysk_shard::kernels::InFlight;
 use rustix::time::{ClockId, clock_gettime};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -321,6 +322,10 @@ impl Device for Tracer {
         }
     }
 
+    fn multiprocessors(&self) -> Option<usize> {
+        Some(self.specs[0].multiprocessors as usize)
+    }
+
     fn used(&self) -> usize {
         self.state.lock().used_bytes
     }
@@ -379,6 +384,18 @@ impl Device for Tracer {
             out.fill(0);
         });
         Ok(())
+    }
+
+    // Threads would make the estimate vary, so the tasks run in turn and the timelines interleave them.
+    fn run_in_flight(&self, tasks: InFlight<'_>) {
+        let record = |event: &dyn Fn(&mut Timeline)| {
+            (self.state).call(|state| state.record(|timeline, _| event(timeline)));
+        };
+        for number in 0..tasks.count {
+            record(&|timeline| timeline.start_task(tasks.threads));
+            (tasks.task)(number);
+        }
+        record(&Timeline::end_flight);
     }
 
     fn compile(&self, text: &str) -> Result<TracedModule, DeviceError> {

@@ -20,6 +20,7 @@ use obelysk_cuda::device::{
 use obelysk_cuda::gpu::compile::MIN_ARCHITECTURE;
 use obelysk_cuda::source;
 use obelysk_ptx::Fault;
+use obelysk_shard::kernels::InFlight;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -50,6 +51,7 @@ pub struct Host {
     budget: usize,
     used_bytes: Arc<AtomicUsize>,
     peak_bytes: AtomicUsize,
+    peak_threads: AtomicUsize,
     /// Whether every call fails, as on a GPU that has been lost.
     is_lost: bool,
     tally: Arc<Mutex<Tally>>,
@@ -123,6 +125,7 @@ impl Host {
             budget: usize::MAX,
             used_bytes: Arc::default(),
             peak_bytes: AtomicUsize::new(0),
+            peak_threads: AtomicUsize::new(1),
             is_lost: false,
             tally: Arc::default(),
             launched_kernels: Mutex::default(),
@@ -229,6 +232,12 @@ impl Host {
     #[must_use]
     pub fn peak_bytes(&self) -> usize {
         self.peak_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the most tasks that a GPU would have had in flight. This device runs them in order.
+    #[must_use]
+    pub fn peak_threads(&self) -> usize {
+        self.peak_threads.load(Ordering::Relaxed)
     }
 
     /// Returns the names of the kernels launched so far.
@@ -444,6 +453,12 @@ impl Device for Host {
         copied.map(|()| true).map_err(fault_in("copying"))
     }
 
+    fn run_in_flight(&self, tasks: InFlight<'_>) {
+        self.peak_threads
+            .fetch_max(tasks.threads, Ordering::Relaxed);
+        tasks.run_in_order();
+    }
+
     fn connect(devices: &[&Self]) -> Result<Box<dyn Collective>, DeviceError> {
         Ok(Box::new(HostSums::connect(devices)?))
     }
@@ -464,7 +479,7 @@ impl Device for Host {
         args: &[Arg],
     ) -> Result<(), DeviceError> {
         self.check_not_lost(kernel)?;
-        self.tally().record_launch(kernel, shape, args);
+        self.tally().record_launch(kernel, args);
         let Some(kernels) = module.map_or(self.kernels.as_deref(), Option::as_ref) else {
             return Ok(());
         };

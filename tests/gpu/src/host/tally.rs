@@ -3,7 +3,7 @@
 
 use super::calls::{Counts, DriverCalls};
 use obelysk_cuda::backend::MIN_CACHED_BYTES;
-use obelysk_cuda::device::{Arg, LaunchShape, QUEUED_BYTES};
+use obelysk_cuda::device::{Arg, QUEUED_BYTES};
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hasher as _};
 
@@ -73,7 +73,7 @@ impl Tally {
         self.counts.sent_bytes += bytes;
     }
 
-    pub(super) fn record_launch(&mut self, kernel: &'static str, shape: LaunchShape, args: &[Arg]) {
+    pub(super) fn record_launch(&mut self, kernel: &'static str, args: &[Arg]) {
         self.counts.launches += 1;
         *self.calls.launches.entry(kernel).or_default() += 1;
         match (kernel, args) {
@@ -81,9 +81,9 @@ impl Tally {
             ("absorb_rows" | "poseidon_absorb_rows", [_, Arg::U32(rows), Arg::U64(n), ..]) => {
                 self.counts.committed_bytes += 4 * *rows as usize * *n as usize
             }
-            // Every block writes the tile in its shared memory.
-            ("encode_base_first", _) => {
-                self.counts.encoded_bytes += shape.blocks as usize * shape.shared as usize
+            // The last pass over base-field rows starts at layer 0, and writes `n` symbols.
+            ("encode_words", [_, _, _, Arg::U64(n), _, _, _, Arg::U32(0), ..]) => {
+                self.counts.encoded_bytes += 4 * *n as usize
             }
             _ => {}
         }

@@ -96,7 +96,7 @@ impl<'a> Builder<'a> {
     }
 
     /// Makes the lanes in `members` wait for each other before the next operation.
-    fn converge(&mut self, members: Register, may_have_exited: bool) {
+    pub(super) fn converge(&mut self, members: Register, may_have_exited: bool) {
         let next = self.new_block();
         self.end_block(
             Exit::Converge {

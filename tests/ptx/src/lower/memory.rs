@@ -1,4 +1,4 @@
-//! Translates loads, stores, atomics and address conversions.
+//! Translates loads, stores, asynchronous copies, atomics and address conversions.
 
 use super::modifiers::Modifiers;
 use super::names::Symbol;
@@ -6,7 +6,10 @@ use super::values::Value;
 use super::{Builder, Lowered, exactly};
 use crate::counts::Class;
 use crate::memory::window;
-use crate::program::{Access, AccessKind, Code, Input, Register, Space, Type};
+use crate::program::{
+    Access, AccessKind, AsyncCopy, Code, Collective, Exit, Input, Register, Space, Type,
+};
+use crate::row::ALL_LANES;
 use crate::syntax::Operand;
 
 /// The most words that one operation loads or stores for each lane.
@@ -21,6 +24,15 @@ fn take_space(m: &mut Modifiers) -> Space {
         _ => None,
     });
     space.unwrap_or(Space::Generic)
+}
+
+fn weak_access(kind: AccessKind, space: Space, bytes: u8) -> Code {
+    Code::Access(Access {
+        kind,
+        space,
+        bytes,
+        is_strong: false,
+    })
 }
 
 /// The words of a parameter that an access with a constant address covers.
@@ -188,6 +200,110 @@ impl Builder<'_> {
             );
         }
         Ok(Class::Memory)
+    }
+
+    /// Translates `ldmatrix.x4`: each lane loads the row that it names, and the warp deals them out.
+    pub(super) fn load_matrices(
+        &mut self,
+        m: &mut Modifiers,
+        operands: &[Operand],
+    ) -> Lowered<Class> {
+        let [d, address] = exactly(operands)?;
+        for modifier in ["sync", "aligned", "m8n8", "x4", "b16"] {
+            m.require(&[modifier])?;
+        }
+        m.require(&["shared", "shared::cta"])?;
+        if d.elements().len() != MAX_WORDS {
+            return Err("a fragment has the wrong size".into());
+        }
+        let members = self.number(ALL_LANES);
+        self.converge(members, false);
+        let address = self.address(address, Space::Shared, 0)?;
+        let [rows, words] = [(); 2].map(|()| [(); MAX_WORDS].map(|()| self.fresh()));
+        let load = weak_access(AccessKind::Load, Space::Shared, 16);
+        self.push(load, &rows, &address);
+        self.push(Code::Collective(Collective::Fragments), &words, &rows);
+        self.unpack(d.elements(), &words, Type::U32)?;
+        Ok(Class::Memory)
+    }
+
+    /// Translates `cp.async` with its groups and waits.
+    pub(super) fn copy_asynchronously(
+        &mut self,
+        m: &mut Modifiers,
+        operands: &[Operand],
+    ) -> Lowered<Class> {
+        m.require(&["async"])?;
+        let step = match (m.take_any(&["commit_group", "wait_group"]), operands) {
+            (Some("commit_group"), []) => AsyncCopy::Commit,
+            (Some("wait_group"), &[Operand::Number(pending)]) => AsyncCopy::Wait(pending as u32),
+            (
+                None,
+                [
+                    to,
+                    from,
+                    Operand::Number(bytes @ (4 | 8 | 16)),
+                    source_size @ ..,
+                ],
+            ) => {
+                if m.require(&["ca", "cg"])? == "cg" && *bytes != 16 {
+                    return Err("`.cg` copies 16 bytes".into());
+                }
+                m.require(&["shared", "shared::cta"])?;
+                m.require(&["global"])?;
+                m.drop_hints();
+                let bytes = *bytes as u8;
+                let words = self.load_source(from, bytes, source_size)?;
+                let to = self.address(to, Space::Shared, 0)?;
+                let store = weak_access(AccessKind::Store, Space::Shared, bytes);
+                self.push(store, &[], &[&to, &words[..]].concat());
+                self.push(Code::AsyncCopy(AsyncCopy::Start(bytes)), &[], &to);
+                return Ok(Class::Memory);
+            }
+            _ => return Err("wrong operands".into()),
+        };
+        self.push(Code::AsyncCopy(step), &[], &[]);
+        Ok(Class::Control)
+    }
+
+    /// Loads the source of `cp.async`. A source size of 0 gives zeros, and a partial one traps.
+    fn load_source(
+        &mut self,
+        from: &Operand,
+        bytes: u8,
+        size: &[Operand],
+    ) -> Lowered<Vec<Register>> {
+        let size = match size {
+            [] => self.number(bytes.into()),
+            [Operand::Name(name)]
+                if let Symbol::Register { low, kind } = self.symbol(name)?
+                    && kind.bits == 32 =>
+            {
+                low
+            }
+            [number @ Operand::Number(_)] => self.word(number)?,
+            _ => return Err("the source size must be a word".into()),
+        };
+        let zero = self.number(0);
+        let words: Vec<Register> = (0..bytes / 4)
+            .map(|_| self.emit(Code::Move, &[zero]))
+            .collect();
+        let [not_empty, partial, whole, done] = [(); 4].map(|()| self.new_block());
+        for (value, taken, otherwise) in [(0, done, not_empty), (bytes, whole, partial)] {
+            let exit = Exit::Branch {
+                condition: self.with_number(Code::Equal, size, value.into()),
+                taken,
+                otherwise,
+            };
+            self.end_block(exit, otherwise);
+        }
+        self.end_block(Exit::Trap, whole);
+        let from = self.address(from, Space::Global, 0)?;
+        let load = weak_access(AccessKind::Load, Space::Global, bytes);
+        self.push(load, &words, &from);
+        self.push(Code::AsyncCopy(AsyncCopy::Loaded), &[], &[]);
+        self.end_block(Exit::Jump(done), done);
+        Ok(words)
     }
 
     pub(super) fn atomic(

@@ -254,6 +254,8 @@ impl<'a> Builder<'a> {
             "cvta" | "isspacep" => self.convert_address(name, m, operands),
             "ld" | "ldu" => self.load(m, operands),
             "st" => self.store(m, operands),
+            "ldmatrix" => self.load_matrices(m, operands),
+            "cp" => self.copy_asynchronously(m, operands),
             "atom" | "red" => self.atomic(name, m, operands),
             "membar" | "fence" => Ok(self.fence(m)),
             "bra" | "brx" | "ret" | "exit" | "trap" => self.branch(name, m, operands),

@@ -167,7 +167,7 @@ impl Registers<'_> {
             }
             Code::Collective(collective) => collective::compute(collective, operation, self),
             // The caller executes the operations that need more than registers.
-            Code::Access(_) | Code::Fence | Code::BarrierCount => {}
+            Code::Access(_) | Code::Fence | Code::AsyncCopy(_) | Code::BarrierCount => {}
         }
     }
 }

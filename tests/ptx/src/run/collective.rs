@@ -41,6 +41,7 @@ pub(super) fn compute(collective: Collective, operation: &Operation, registers: 
         }
         Collective::Match => row!(lane => a.lanes_with(a[lane]) & b.lanes_with(b[lane]) & c[lane]),
         Collective::MatrixProduct(signs) => return matrix_product(signs, operation, registers),
+        Collective::Fragments => return deal_fragments(operation, registers),
     };
     registers.write(operation.writes[0], &result);
 }
@@ -64,6 +65,14 @@ fn source_lane(mode: Shuffle, lane: u32, operand: u32, control: u32) -> u32 {
         _ => source <= limit,
     };
     source | predicate(!is_valid)
+}
+
+/// Gives lane `4 g + t`, as its word `m`, word `t` of lane `8 m + g`.
+fn deal_fragments(operation: &Operation, registers: &mut Registers) {
+    let words = [0, 1, 2, 3].map(|t| *registers.read(operation.reads[t]));
+    for (m, &slot) in operation.writes.iter().enumerate() {
+        registers.write(slot, &row!(lane => words[lane % 4][8 * m + lane / 4]));
+    }
 }
 
 /// Executes `mma.m16n8k32`. With lane `4 g + t`, word `w` and byte `i`, the fragments hold:

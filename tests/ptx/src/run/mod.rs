@@ -2,6 +2,7 @@
 
 mod access;
 mod arithmetic;
+mod async_copy;
 mod checked;
 mod collective;
 mod scalar;
@@ -17,8 +18,8 @@ use sectors::SectorLog;
 use std::ops::Range;
 use warp::Warp;
 
-/// The shared memory that every GPU gives a block by default.
-const MAX_SHARED_BYTES: u32 = 48 << 10;
+/// The shared memory that every supported GPU can give a block.
+const MAX_SHARED_BYTES: u32 = 64 << 10;
 /// The alignment of dynamic shared memory, and of each thread's local memory.
 const FRAME_ALIGNMENT: u32 = 16;
 /// The default limit on a warp's instructions. A GPU would need several seconds for as many.

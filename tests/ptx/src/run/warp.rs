@@ -3,6 +3,7 @@
 
 use super::Machine;
 use super::arithmetic::Registers;
+use super::async_copy::PendingCopies;
 use crate::error::{Fault, FaultKind, LaneFault, Site};
 use crate::program::{BasicBlock, Code, Exit, SourceLine};
 use crate::row::{ALL_LANES, Row, first_lane, lanes_of, predicate, row};
@@ -33,6 +34,7 @@ pub(super) struct Warp {
     live_lanes: u32,
     /// The live lanes that are not running.
     groups: Vec<Group>,
+    copies: PendingCopies,
     pub(super) instructions: u64,
     pub(super) load_waits: u64,
 }
@@ -45,6 +47,7 @@ impl Warp {
         self.instructions = 0;
         self.load_waits = 0;
         self.groups.clear();
+        self.copies.clear();
         self.park(0, lanes, State::Ready);
     }
 
@@ -169,6 +172,10 @@ impl Machine<'_> {
                     }
                 }
                 Code::Fence => self.handover.has_fenced = true,
+                Code::AsyncCopy(step) => {
+                    self.track_copy(step, operation, registers, &mut warp.copies)
+                        .map_err(|fault| self.locate(fault, kernel.lines[index], warp))?;
+                }
                 Code::BarrierCount => {
                     registers.write(operation.writes[0], &Row::splat(self.barrier_count))
                 }

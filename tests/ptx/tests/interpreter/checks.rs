@@ -40,6 +40,27 @@ const MATRIX_SOURCE: &str = r#"
 KERNEL(mma_skipped) { if (threadIdx.x >= n) asm volatile("{ .reg .b32 d<4>; mma.sync.aligned.m16n8k32.row.col.s32.s8.s8.s32 {d0, d1, d2, d3}, {%0, %0, %0, %0}, {%0, %0}, {%0, %0, %0, %0}; }" :: "r"(n)); }
 "#;
 
+/// Asynchronous copies of a thread's 16 bytes, and loads of matrices.
+const COPY_SOURCE: &str = r#"
+extern __shared__ uint4 shared[];
+#define T threadIdx.x
+#define AT(i) "r"((unsigned)__cvta_generic_to_shared(shared + (i)))
+#define COPY(size) asm volatile("cp.async.cg.shared.global [%0], [%1], 16, %2;" :: AT(T), "l"(__cvta_generic_to_global(data + 4 * T)), "r"(size) : "memory")
+#define COMMIT asm volatile("cp.async.commit_group;" ::: "memory")
+#define WAIT(pending) asm volatile("cp.async.wait_group " #pending ";" ::: "memory")
+KERNEL(no_wait) { COPY(16); COMMIT; if (!n) COMMIT; WAIT(1); data[T * 4] = shared[T].y; }
+KERNEL(no_commit) { COPY(16); if (!n) COMMIT; WAIT(0); data[T * 4] = shared[T].y; }
+KERNEL(early_barrier) { COPY(16); COMMIT; __syncthreads(); WAIT(0); if (!n) __syncthreads(); data[T * 4] = shared[T ^ 1].y; }
+KERNEL(overwritten) { COPY(16); COMMIT; if (n) shared[T].x = 1; WAIT(0); }
+KERNEL(still_read) { shared[T].x = 1; __syncthreads(); if (T == 0) data[256] = shared[32].x; if (!n) __syncthreads(); COPY(16); COMMIT; WAIT(0); }
+KERNEL(fragments) {
+    COPY(T == 9 ? 0 : 16); COMMIT; WAIT(0); __syncthreads();
+    uint4 w;
+    asm volatile("ldmatrix.sync.aligned.m8n8.x4.shared.b16 {%0, %1, %2, %3}, [%4];" : "=r"(w.x), "=r"(w.y), "=r"(w.z), "=r"(w.w) : AT(63 - T) : "memory");
+    ((uint4*)data)[T] = w;
+}
+"#;
+
 const FAULTS: [(&str, FaultKind); 25] = [
     ("too_far", FaultKind::OutOfBounds),
     ("before_start", FaultKind::OutOfBounds),
@@ -117,6 +138,33 @@ fn matrix_product_needs_the_whole_warp() {
         [fault(0), fault(1), fault(32)],
         [None, Some(FaultKind::Divergence), None]
     );
+}
+
+#[test]
+fn asynchronous_copies_arrive_only_at_their_wait() {
+    let Some(module) = compile(COPY_SOURCE, "compute_90") else {
+        return;
+    };
+    let launch = Launch::new(1, 64, 1024);
+    for (kernel, kind) in [
+        ("no_wait", FaultKind::Unwritten),
+        ("no_commit", FaultKind::Unwritten),
+        ("early_barrier", FaultKind::Race),
+        ("overwritten", FaultKind::Race),
+        ("still_read", FaultKind::Race),
+    ] {
+        let fault = |n| run(&module, kernel, &launch, &mut [0; 257], n).err();
+        assert_eq!(fault(0), None, "{kernel}");
+        assert_eq!(fault(1).map(|fault| fault.kind()), Some(kind), "{kernel}");
+    }
+    let mut data: Vec<u32> = (0..256).collect();
+    run(&module, "fragments", &launch, &mut data, 0).unwrap();
+    for (i, word) in (0..).zip(data) {
+        // Lanes 8 m to 8 m + 7 name the rows of matrix m, and four lanes share a row.
+        let [warp, lane, matrix] = [i / 128, i / 4 % 32, i % 4];
+        let row = 63 - (32 * warp + 8 * matrix + lane / 4);
+        assert_eq!(word, if row == 9 { 0 } else { 4 * row + lane % 4 }, "{i}");
+    }
 }
 
 #[test]

@@ -362,7 +362,7 @@ mod tests {
                 "{measured:?}"
             );
         }
-        assert!(measured.kernels.iter().any(|it| it.kernel == "join_pages"));
+        assert!(measured.kernels.iter().any(|it| it.kernel == "new_page"));
         assert!(
             measured.phases[NO_PHASE].wall_seconds >= 0.0,
             "{measured:?}"

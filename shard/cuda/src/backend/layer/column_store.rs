@@ -3,12 +3,16 @@
 //! these rows from the start, so they never need to be copied.
 
 use super::super::CudaBackend;
+use super::super::jobs::Jobs;
 use super::super::launch::{Buffer, Column};
 use crate::device::{Arg, Device};
 use obelysk_protocol::circuit::segment::{Circuit, Column as CircuitColumn};
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_shard::kernels::layer::WitnessBuffers;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// Instructions that a thread needs to clear one word.
+const CLEAR_COST: usize = 6;
 
 /// A circuit's committed columns and its uncommitted sum columns, looked up by name. Tracks the
 /// columns that have not been written yet. An array of values (cells) is split into equal blocks,
@@ -124,8 +128,9 @@ impl<'a, D: Device> ColumnStore<'a, D> {
     }
 }
 
-/// Allocates zeroed rows of `2^row_log` elements each, and lays the circuit's columns out in
-/// them. `spare_rows` more rows follow them.
+/// Allocates rows of `2^row_log` elements each, and lays the circuit's columns out in them.
+/// `spare_rows` more rows follow them. Only the multiplicities and the space after the last column
+/// start as zeros.
 pub(super) fn allocate_witness<D: Device>(
     backend: &CudaBackend<D>,
     circuit: &Circuit,
@@ -134,7 +139,7 @@ pub(super) fn allocate_witness<D: Device>(
 ) -> WitnessBuffers<CudaBackend<D>> {
     let len = (value_rows(circuit, row_log) + spare_rows) << row_log;
     let stacked = Column {
-        data: backend.zeros(len),
+        data: backend.buffer(4 * len),
         len,
     };
     let column = |(column, offset): (&CircuitColumn, usize)| {
@@ -144,12 +149,16 @@ pub(super) fn allocate_witness<D: Device>(
             len,
         }
     };
-    let mut columns: Vec<Column<D>> = circuit
-        .columns
-        .iter()
-        .zip(circuit.stack().0)
-        .map(column)
-        .collect();
+    let (offsets, used) = circuit.stack();
+    let mut columns: Vec<Column<D>> = circuit.columns.iter().zip(offsets).map(column).collect();
+    let padding = stacked.data.slice(4 * used, 4 * (len - used));
+    let counts = (circuit.tables.iter()).map(|table| &columns[table.multiplicity as usize].data);
+    let mut jobs = Jobs::default();
+    for zeros in counts.chain([&padding]) {
+        let words = zeros.len() / 4;
+        jobs.push([zeros.address(), words as u64], words, CLEAR_COST);
+    }
+    backend.launch_jobs("clear_ranges", &jobs, &[]);
     columns.extend(circuit.sums.iter().map(|sum| Column {
         data: backend.buffer(4 << sum.log_size),
         len: 1 << sum.log_size,

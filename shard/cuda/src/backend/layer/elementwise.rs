@@ -65,43 +65,19 @@ impl<D: Device> ForwardPass<'_, D> {
     /// Returns the input hidden state on the device. Skips the upload if the state is already
     /// resident.
     pub(super) fn input_state(&self, x: &[i32]) -> Cells<D> {
-        let resident = self
-            .backend
-            .input_state
-            .clone()
-            .filter(|state| state.len() == size_of_val(x));
+        let len = self.input_len(x);
+        let resident = self.backend.input_state.clone();
+        let resident = resident.filter(|state| state.len() == size_of::<i32>() * len);
         Cells {
             data: resident.unwrap_or_else(|| self.backend.upload(cast_slice(x))),
-            len: x.len(),
+            len,
         }
     }
 
-    /// Converts `x` into the 16-bit inputs of a matrix product over one block of rows.
-    pub(super) fn matrix_inputs(&self, x: &Cells<D>) -> Buffer<D> {
-        self.limb_inputs(x, 1 << self.token_log(), 1, 0)
-    }
-
-    /// Like [`Self::matrix_inputs`], for any number of rows and for limbs of `bits` bits. Each
-    /// further limb adds matrix columns.
-    pub(super) fn limb_inputs(
-        &self,
-        x: &Cells<D>,
-        rows: usize,
-        limbs: usize,
-        bits: u8,
-    ) -> Buffer<D> {
-        let out = self.backend.buffer(2 * limbs * x.len);
-        let args = [
-            x.arg(),
-            Arg::U64(rows as u64),
-            Arg::U32(bits.into()),
-            Arg::U32(limbs as u32),
-            x.len_arg(),
-            out.arg(),
-        ];
-        self.backend
-            .launch_over("matrix_inputs", x.len as u64, &args);
-        out
+    /// Returns the length of the input hidden state. `x` is empty if only the device has it.
+    pub(super) fn input_len(&self, x: &[i32]) -> usize {
+        let held = self.backend.input_state.as_ref().filter(|_| x.is_empty());
+        held.map_or(x.len(), |state| state.len() / size_of::<i32>())
     }
 
     /// Writes `x` to the column `{block}{suffix}` of each block.

@@ -40,7 +40,7 @@ impl<D: Device> ForwardPass<'_, D> {
         let hidden = self.load_encoder_input(input.x)?;
 
         // Queries, keys and values have the same input, so one launch multiplies all three.
-        let acc = self.multiply_next(3, &self.matrix_inputs(&hidden), rows)?;
+        let acc = self.multiply_next(3, &hidden.activations(rows, 1, 0))?;
         if acc.len != 3 * hidden.len {
             return None;
         }
@@ -62,7 +62,7 @@ impl<D: Device> ForwardPass<'_, D> {
             self.residual_norm("norm1", &spec.attn_residual, &hidden, &attention_output)?;
 
         let ffn_blocks = block_names("up", Blocks::of(input.encoder.ffn as usize).count);
-        let acc = self.multiply_next(1, &self.matrix_inputs(&hidden), rows)?;
+        let acc = self.multiply_next(1, &hidden.activations(rows, 1, 0))?;
         let up = self.requantise(&ffn_blocks, &spec.up, &acc)?;
         let activated = self.activate(&ffn_blocks, &spec.activation, &up)?;
         let down = self.project_and_round("down", spec.down.e, &activated)?;
@@ -80,7 +80,7 @@ impl<D: Device> ForwardPass<'_, D> {
     /// Multiplies `x` by the next weight matrix and rounds the accumulators, without the final
     /// scaling step.
     fn project_and_round(&mut self, name: &str, exponent: u8, x: &Cells<D>) -> Option<Cells<D>> {
-        let acc = self.multiply_next(1, &self.matrix_inputs(x), 1 << self.token_log())?;
+        let acc = self.multiply_next(1, &x.activations(1 << self.token_log(), 1, 0))?;
         self.round(&self.stream_blocks(name), exponent, &acc)
     }
 

@@ -17,6 +17,7 @@ mod int16;
 mod multiplicities;
 mod norm;
 mod retained;
+mod row_steps;
 mod segment;
 mod span;
 
@@ -24,7 +25,7 @@ pub(super) use retained::{RetainedResults, RetainedSpan};
 
 use super::CudaBackend;
 use super::launch::{Buffer, Column};
-use super::multiply::{Matrices, Routing};
+use super::multiply::{Activations, Matrices, Routing};
 use crate::device::{Arg, Device, DeviceError, abort_step};
 use column_store::{ColumnStore, block_names};
 use findings::Findings;
@@ -72,6 +73,18 @@ impl<D: Device> Cells<D> {
 
     fn len_arg(&self) -> Arg {
         Arg::U64(self.len as u64)
+    }
+
+    /// Returns an array of `rows` rows as the input of a product, in `limbs` limbs of `bits` bits.
+    fn activations(&self, rows: usize, limbs: usize, bits: u8) -> Activations<'_, D> {
+        Activations {
+            values: &self.data,
+            channels: self.len / rows,
+            rows,
+            sources: None,
+            limbs,
+            limb_bits: bits,
+        }
     }
 }
 
@@ -175,10 +188,23 @@ impl<D: Device> LayerKernels for CudaBackend<D> {
 
     // Returns a backend that reads its input hidden state from `state` instead of uploading it.
     fn receiving(&self, state: &Column<D>) -> Option<Self> {
-        // The kernels that wrote the state have finished, because the host already has its copy.
+        // The kernels that wrote the state have finished, because the host has waited for its segment.
         // The other GPU may have queued more since, so this must not wait for it.
         Some(Self {
             input_state: Some(self.fetch_finished(&state.data)?),
+            ..self.clone()
+        })
+    }
+
+    fn received_state(&self) -> Option<Vec<i32>> {
+        let state = self.input_state.as_ref()?;
+        let words = state.read_words(0, state.len() / size_of::<i32>());
+        Some(bytemuck::cast_vec(words))
+    }
+
+    fn holding_output(&self) -> Option<Self> {
+        self.group.is_none().then(|| Self {
+            holds_output: true,
             ..self.clone()
         })
     }
@@ -244,11 +270,10 @@ impl<D: Device> ForwardPass<'_, D> {
         Arg::U32(self.token_log() as u32)
     }
 
-    /// Multiplies the next `count` matrices by the same input `x`, a matrix of 16-bit values with
-    /// `columns` columns, and adds any hidden biases.
-    fn multiply_next(&mut self, count: usize, x: &Buffer<D>, columns: usize) -> Option<Cells<D>> {
+    /// Multiplies the next `count` matrices by the same input `x`, and adds any hidden biases.
+    fn multiply_next(&mut self, count: usize, x: &Activations<'_, D>) -> Option<Cells<D>> {
         let next = self.take_matrices(count)?;
-        self.multiply(&next, None, x, columns)
+        self.multiply(&next, None, x)
     }
 
     /// Marks the next `count` matrices as used, and returns them with their offsets.
@@ -261,13 +286,12 @@ impl<D: Device> ForwardPass<'_, D> {
         &self,
         entries: &[(MatrixShape, usize)],
         routing: Option<Routing<'_>>,
-        x: &Buffer<D>,
-        columns: usize,
+        x: &Activations<'_, D>,
     ) -> Option<Cells<D>> {
+        let columns = x.columns();
         let stored_inputs = entries.first()?.0.inputs;
         let inputs = routing.map_or(stored_inputs, |routing| routing.inputs);
-        if entries.iter().any(|(m, _)| m.inputs != stored_inputs) || 2 * inputs * columns > x.len()
-        {
+        if entries.iter().any(|(m, _)| m.inputs != stored_inputs) || inputs > x.channels {
             return None;
         }
         let len = entries.iter().map(|(m, _)| m.outputs * columns).sum();
@@ -285,7 +309,7 @@ impl<D: Device> ForwardPass<'_, D> {
         let acc = Cells {
             data: self
                 .backend
-                .multiply_all_digits(&matrices, digits, digit_stride, x, columns),
+                .multiply_all_digits(&matrices, digits, digit_stride, x),
             len,
         };
         let mut first = 0;

@@ -2,79 +2,88 @@
 //! stores the columns.
 
 use super::super::CudaBackend;
-use super::super::launch::{Column, THREADS_PER_BLOCK};
+use super::super::launch::{Buffer, Column, WARP_SIZE};
 use super::super::program::{ProgramBuilder, ROWS_PER_THREAD};
 use super::super::sources::RowShard;
 use super::retained::RetainedSteps;
+use super::row_steps::RowSteps;
 use crate::device::{Arg, Device};
 use bytemuck::{Pod, Zeroable, cast_slice};
 use obelysk_protocol::circuit::Circuit;
-use obelysk_protocol::circuit::table::{MAX_TUPLE, RowIndex, Table, TableColumn};
+use obelysk_protocol::circuit::expr::Expr;
+use obelysk_protocol::circuit::segment::Lookup;
+use obelysk_protocol::circuit::table::Table;
+use obelysk_protocol::field::M31;
 
-/// Size in bytes of a thread block's own counters: 2,048 slots of a row and its count. Must match
-/// `count.cu`.
-const NEAR_COUNTER_BYTES: usize = 2048 * 8;
-/// Number of times that a thread takes rows before its block adds its counters to the totals. A
-/// block then counts sixteen lookups for each slot that it clears and adds.
-const STEPS_PER_THREAD: usize = 32;
+/// Size of a thread block's counters, which every supported GPU allows. Must match `count.cu`.
+const COUNTER_BYTES: usize = 64 << 10;
+/// The registers of a multiprocessor suffice for two such blocks.
+const THREADS: u32 = 384;
+/// Number of shares into which long lookups are divided: about three for each block that the
+/// largest GPU runs at once. Every share ends with an atomic addition for each row that it met.
+const SHARES: usize = 768;
+/// Minimum cost of a share, which is that of about 2^16 typical lookups.
+const MIN_SHARE_COST: usize = 1 << 19;
 
 /// A table whose lookups are counted. Must match `count.cu`.
 #[derive(Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 struct CountedTable {
-    values: u64,
     counts: u64,
-    /// The index at which the table's rule starts among all rules.
-    rule: u32,
-    rows: u32,
-    /// See [`implied_entries`].
-    implied: u32,
+    log_size: u32,
+    first_step: u32,
+    base_row: u32,
     unused: u32,
 }
 
-/// Returns the number of first entries of a tuple that need no comparison with the table, because
-/// they match whenever the rule finds a row. This spares range checks a random read.
-fn implied_entries(table: &Table) -> u32 {
-    match (&table.index, table.columns.first()) {
-        (RowIndex::First { offset }, Some(TableColumn::Identity { offset: first })) => {
-            u32::from(offset == first)
-        }
-        _ => 0,
-    }
+/// The positions of the program that one thread block counts. Must match `count.cu`.
+#[derive(Clone, Copy, Pod, Zeroable)]
+#[repr(C)]
+struct CountedShare {
+    start: u64,
+    len: u32,
+    first_block: u32,
 }
 
-/// Encodes the rule that maps a tuple to its table row, in the format that `count.cu` reads: a
-/// number that identifies the kind of rule, followed by its parameters, of which there are at
-/// least two.
-fn encode_row_rule(index: &RowIndex) -> Vec<i64> {
-    match index {
-        RowIndex::First { offset } => vec![0, *offset, 0],
-        RowIndex::R1 { e } => vec![1, (*e).into(), 0],
-        RowIndex::Split { low } => vec![2, (*low).into(), 0],
-        RowIndex::Over { high, low } => vec![3, (*high).into(), (*low).into()],
-        RowIndex::Fields { columns } => {
-            let mut rule = vec![5, columns.len() as i64];
-            for (offset, fields) in columns {
-                rule.extend([*offset, fields.len() as i64]);
-                rule.extend(
-                    fields
-                        .iter()
-                        .rev()
-                        .flat_map(|f| [f.from.into(), f.len.into(), f.scale]),
-                );
-            }
-            rule.resize(rule.len().max(3), 0);
-            rule
+/// Returns the approximate cost of counting one row of a lookup, in loads of an operand.
+fn row_cost(lookup: &Lookup) -> usize {
+    let terms = lookup.inputs.iter().flat_map(Expr::terms);
+    3 + 2 * lookup.inputs.len() + terms.map(|term| term.factors.len()).sum::<usize>()
+}
+
+/// Divides lookups, which are sorted by table, into shares of about equal cost.
+fn shares(lookups: &[Lookup]) -> Vec<CountedShare> {
+    let total: usize = lookups.iter().map(|it| row_cost(it) << it.log_size).sum();
+    let share_cost = (total / SHARES).max(MIN_SHARE_COST);
+    let mut shares = Vec::new();
+    let mut position = 0;
+    let mut budget = 0;
+    for (block, lookup) in lookups.iter().enumerate() {
+        if block > 0 && lookups[block - 1].table != lookup.table {
+            budget = 0;
         }
-        RowIndex::Runs { starts } => {
-            let runs = starts.len().saturating_sub(1) as i64;
-            [4, runs]
-                .into_iter()
-                .chain(starts.iter().map(|&start| start as i64))
-                .chain([0])
-                .collect()
+        let cost = row_cost(lookup);
+        let end = position + ROWS_PER_THREAD.max(1 << lookup.log_size);
+        while position < end {
+            if budget == 0 {
+                budget = share_cost;
+                shares.push(CountedShare {
+                    start: position as u64,
+                    len: 0,
+                    first_block: block as u32,
+                });
+            }
+            let rows = (budget.div_ceil(cost))
+                .next_multiple_of(ROWS_PER_THREAD * WARP_SIZE as usize)
+                .min(end - position);
+            if let Some(share) = shares.last_mut() {
+                share.len += rows as u32;
+            }
+            position += rows;
+            budget = budget.saturating_sub(rows * cost);
         }
     }
+    shares
 }
 
 impl<D: Device> CudaBackend<D> {
@@ -104,54 +113,75 @@ impl<D: Device> CudaBackend<D> {
         Some(())
     }
 
+    /// Returns the multiplicities of each table, whose columns must be zero, or `None` if a tuple is
+    /// not in its table. Tests can thus count values that no forward pass computes.
+    #[must_use]
+    pub fn count_lookups(&self, circuit: &Circuit, columns: &[Vec<M31>]) -> Option<Vec<Vec<M31>>> {
+        let upload = |values: &Vec<M31>| Column {
+            data: self.upload_base(values),
+            len: values.len(),
+        };
+        let columns: Vec<_> = columns.iter().map(upload).collect();
+        let missing = self.zeros(1);
+        self.count_multiplicities(circuit, &columns, missing.arg())?;
+        let counts = |table: &Table| columns[table.multiplicity as usize].to_host();
+        (missing.read_words(0, 1) == [0]).then(|| circuit.tables.iter().map(counts).collect())
+    }
+
     /// Counts every lookup into its table's multiplicity column, which must start at zero. Sets the
-    /// flag `missing` if a table lacks a tuple, and returns `None` if tuples are too long.
+    /// flag `missing` if a table lacks a tuple, and returns `None` if the kernel lacks a table's rule.
     fn count_multiplicities(
         &self,
         circuit: &Circuit,
         columns: &[Column<D>],
         missing: Arg,
     ) -> Option<()> {
-        let tuple_len = circuit.tuple_len();
-        if tuple_len > MAX_TUPLE {
-            return None;
+        let rules = circuit.tables.iter().map(|it| RowSteps::new(self, it));
+        let mut rules: Vec<_> = rules.collect::<Option<_>>()?;
+        let (compared_tables, compared_rules): (Vec<&Table>, Vec<_>) = (circuit.tables.iter())
+            .zip(&mut rules)
+            .filter(|(table, rule)| rule.needs_values(table))
+            .unzip();
+        let values = self.build_tables(&compared_tables);
+        for (i, rule) in compared_rules.into_iter().enumerate() {
+            rule.push_comparisons(compared_tables[i], &values[i]);
         }
-        let values = self.build_tables(&circuit.tables.iter().collect::<Vec<_>>());
-        let mut builder = ProgramBuilder::new(self, circuit, columns);
         let mut tables = Vec::new();
-        let mut rules = Vec::new();
-        for (i, table) in circuit.tables.iter().enumerate() {
+        let mut steps = Vec::new();
+        for (table, rule) in circuit.tables.iter().zip(&rules) {
             tables.push(CountedTable {
-                values: values[i].address(),
                 counts: columns[table.multiplicity as usize].data.address(),
-                rule: rules.len() as u32,
-                rows: 1 << table.log_size,
-                implied: implied_entries(table),
+                log_size: table.log_size as u32,
+                first_step: steps.len() as u32,
+                base_row: rule.base_row,
                 unused: 0,
             });
-            rules.extend(encode_row_rule(&table.index));
-            for lookup in circuit.lookups.iter().filter(|lookup| lookup.table == i) {
-                builder.push_lookup(lookup, &RowShard::full(lookup.log_size));
-                builder.align();
-            }
+            steps.extend_from_slice(&rule.steps);
+        }
+        let lookups = circuit
+            .lookups
+            .iter()
+            .map(|it| rules[it.table].inputs_of(it));
+        let mut lookups: Vec<_> = lookups.collect::<Option<_>>()?;
+        lookups.sort_by_key(|lookup| lookup.table);
+        let mut builder = ProgramBuilder::new(self, circuit, columns);
+        for lookup in &lookups {
+            builder.push_lookup(lookup, &RowShard::full(lookup.log_size));
+            builder.align();
         }
         let program = builder.finish();
-        let tables = self.constant(cast_slice(&tables));
-        let rules = self.constant(cast_slice(&rules));
-        let mut args = program.args().to_vec();
-        args.extend([
-            tables.arg(),
-            rules.arg(),
-            Arg::U32(STEPS_PER_THREAD as u32),
-            Arg::U64(program.len as u64),
-            missing,
-        ]);
-        let rows_per_step = ROWS_PER_THREAD * THREADS_PER_BLOCK as usize;
+        let [operands, blocks, _block_count] = program.args();
+        let shares = shares(&lookups);
+        let inputs = [cast_slice(&shares), cast_slice(&tables), cast_slice(&steps)]
+            .map(|bytes| self.constant(bytes));
+        let mut args = vec![operands, blocks];
+        args.extend(inputs.iter().map(Buffer::arg));
+        args.push(missing);
         self.launch_grid(
             "count_rows",
-            program.len.div_ceil(rows_per_step * STEPS_PER_THREAD) as u64,
-            THREADS_PER_BLOCK,
-            NEAR_COUNTER_BYTES + 4 * tuple_len * rows_per_step,
+            shares.len() as u64,
+            THREADS,
+            COUNTER_BYTES,
             &args,
         );
         Some(())

@@ -187,12 +187,13 @@ impl<'a, D: Device> ForwardPass<'a, D> {
                 Int16Pass::new(self, input).embedding().map(Output::State)
             }
             WitnessInput::Int16LayerPass(input, pass)
-                if self.has_blocks_of(&input) && is_input_of(&input, pass) =>
+                if self.has_blocks_of(&input)
+                    && is_input_of(&input, self.input_len(input.x), pass) =>
             {
                 self.load_hidden_biases(input.model, input.layer + 1, input.positions.len())?;
                 Int16Pass::new(self, input).layer(pass).map(Output::State)
             }
-            WitnessInput::Int16Head(input) if has_whole_stream(&input) => {
+            WitnessInput::Int16Head(input) if has_whole_stream(&input, self.input_len(input.x)) => {
                 self.int16_head(input).map(|()| Output::End)
             }
             _ => None,
@@ -237,9 +238,11 @@ impl<'a, D: Device> ForwardPass<'a, D> {
             Output::End => None,
         };
         // This is the first wait, so the host allocates its copy while the kernels run.
-        let x = state
-            .as_ref()
-            .map(|x| cast_vec(x.data.read_words(0, x.len)));
+        let download = |x: &Column<D>| {
+            let len = if backend.holds_output { 0 } else { x.len };
+            cast_vec(x.data.read_words(0, len))
+        };
+        let x = state.as_ref().map(download);
         self.findings.report(monitor)?;
         let beside = circuit.sums.iter().map(|sum| 4 << sum.log_size).sum();
         let witness = backend.distribute(
@@ -272,17 +275,17 @@ impl<'a, D: Device> ForwardPass<'a, D> {
 }
 
 /// Checks that the input has the residual stream and the position of every row.
-fn has_whole_stream(input: &Int16Input<'_>) -> bool {
+fn has_whole_stream(input: &Int16Input<'_>, state_len: usize) -> bool {
     let rows = TokenBlocks::blocks(input.input.tokens()).rows();
-    input.positions.len() == rows && input.x.len() == input.model.width as usize * rows
+    input.positions.len() == rows && state_len == input.model.width as usize * rows
 }
 
 /// Checks that the pass covers blocks of the input's rows, and that the input has its hidden state.
-fn is_input_of(input: &Int16Input<'_>, pass: &Pass) -> bool {
+fn is_input_of(input: &Int16Input<'_>, state_len: usize, pass: &Pass) -> bool {
     pass.tokens == TokenBlocks::blocks(input.input.tokens())
         && !pass.blocks.is_empty()
         && pass.blocks.end <= pass.tokens.count
-        && input.x.len() == pass.input_len(input.model)
+        && state_len == pass.input_len(input.model)
 }
 
 /// Fills the last of `rows` with the random rows that are not columns of the circuit. Returns

@@ -13,8 +13,8 @@ use obelysk_shard::kernels::groups::SpanKernels;
 use obelysk_shard::kernels::layer::WitnessBuffers;
 use std::ops::Range;
 
-/// Instructions that a thread needs to add one value of one source.
-const SOURCE_COST: usize = 12;
+/// Instructions that a thread needs to add four values of one source.
+const SOURCE_COST: usize = 20;
 
 /// A column of the merged witness. Must match `span.cu`.
 #[derive(Clone, Copy, Pod, Zeroable)]
@@ -51,6 +51,11 @@ impl<D: Device> SpanKernels<Self> for CudaBackend<D> {
     }
 
     fn layer_weights(&self, weights: &Column<D>, digits: usize, range: Range<usize>) -> Column<D> {
+        if !weights.data.is_sharded() && self.is_local(&weights.data) {
+            // A pass finds the distance between digits from the length, so a view keeps the span's.
+            let data = (weights.data).slice(range.start, weights.len - range.start);
+            return Column { data, ..*weights };
+        }
         let planes = (0..digits).map(|digit| digit * (weights.len / digits));
         let slices = planes.flat_map(|plane| {
             weights
@@ -111,7 +116,7 @@ impl<D: Device> CudaBackend<D> {
             };
             jobs.push(
                 job,
-                column.len,
+                column.len.div_ceil(4),
                 SOURCE_COST * (addresses.len() + dropped.count()),
             );
             all_addresses.extend(addresses);

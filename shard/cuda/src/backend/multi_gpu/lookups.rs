@@ -6,27 +6,26 @@
 //! per tile remain, they move to the first GPU.
 
 use super::super::fractions::{Fractions, LayerStorage, NumeratorField};
-use super::super::gkr::{EqWeights, GridRequest, SQUARE_LOG, SUM_COUNT, SquareSum, bound_len};
+use super::super::gram::{GRAM_ENTRIES, GRAM_ROUNDS, GROUP_LOG, GramPass, bound_len};
 use super::super::launch::{Buffer, Column, EXT_BYTES};
 use super::super::leaves::LeafRange;
 use super::GpuGroup;
 use crate::device::{Arg, Device};
 use obelysk_protocol::circuit::segment::Circuit;
-use obelysk_protocol::field::{QM31, ZERO};
+use obelysk_protocol::field::QM31;
 use std::sync::Arc;
 
 /// Positions of one GPU's tiles in the complete tree.
 struct Tiles<D: Device> {
-    count: usize,
     /// The tile indices, stored once on that GPU and once on the first GPU.
     indices: [Buffer<D>; 2],
 }
 
-/// A tree layer that is sharded over a GPU group. Each tile holds at least one square of its
+/// A tree layer that is sharded over a GPU group. Each tile holds at least one group of its
 /// sumcheck.
 pub(in super::super) struct ShardedFractions<D: Device> {
     pub(in super::super) group: Arc<GpuGroup<D>>,
-    pub(in super::super) shards: Vec<Fractions<D>>,
+    shards: Vec<Fractions<D>>,
     tiles: Arc<Vec<Tiles<D>>>,
     /// log2 of the number of fractions per tile.
     tile_log: usize,
@@ -37,33 +36,17 @@ pub(in super::super) struct ShardedFractions<D: Device> {
 }
 
 impl<D: Device> ShardedFractions<D> {
-    /// Returns each GPU's eq weights of its squares, whose variables have the coordinates `point`.
-    pub(in super::super) fn eq_weights(&self, point: &[QM31]) -> Vec<EqWeights<D>> {
-        let (low, high) = point.split_at(self.tile_log - SQUARE_LOG);
-        self.group.map_parallel(|i, gpu| {
-            // A tile's weight is the eq weight of its index.
-            let tiles = &self.tiles[i];
-            let weights = gpu.local_eq(high);
-            let table = gpu.select_weights(weights.data.arg(), &tiles.indices[0], tiles.count);
-            gpu.eq_weights(low, table)
-        })
-    }
-
-    /// Sums the squares of all GPUs.
-    pub(in super::super) fn sum_squares(
+    /// Returns each GPU's part of the Gram matrix. `point` is that of the groups' variables.
+    pub(in super::super) fn read_grams(
         &self,
-        weights: &[EqWeights<D>],
-        request: GridRequest,
-    ) -> [QM31; SUM_COUNT] {
-        let sums = self.group.map_parallel(|i, gpu| {
-            let sum = SquareSum {
-                weights: &weights[i],
-                low_log: self.tile_log - SQUARE_LOG,
-                request,
-            };
-            gpu.sum_squares(&self.shards[i], &sum)
-        });
-        std::array::from_fn(|k| sums.iter().fold(ZERO, |sum, gpu_sums| sum + gpu_sums[k]))
+        point: &[QM31],
+        mu: QM31,
+    ) -> Vec<[QM31; GRAM_ENTRIES]> {
+        self.group.map_parallel(|i, gpu| {
+            let positions = self.tiles[i].indices[0].arg();
+            let locate = |pass: GramPass| pass.in_tiles(positions, self.tile_log);
+            gpu.read_gram(&self.shards[i], point, mu, locate)
+        })
     }
 }
 
@@ -113,7 +96,6 @@ impl<D: Device> GpuGroup<D> {
                 };
                 let indices: Vec<usize> = ranges.iter().flat_map(tiles_of_range).collect();
                 let tiles = Tiles {
-                    count: indices.len(),
                     indices: [gpu, &self.gpus[0]]
                         .map(|device| device.upload_positions(indices.iter().copied())),
                 };
@@ -142,7 +124,7 @@ impl<D: Device> GpuGroup<D> {
     pub(in super::super) fn parent_layer(&self, fractions: &ShardedFractions<D>) -> Fractions<D> {
         self.merge_if_small(ShardedFractions {
             group: fractions.group.clone(),
-            shards: self.map_parallel(|i, gpu| gpu.parent_in_place(&fractions.shards[i])),
+            shards: self.map_parallel(|i, gpu| gpu.parent_layer(&fractions.shards[i])),
             tiles: fractions.tiles.clone(),
             tile_log: fractions.tile_log - 1,
             log_size: fractions.log_size - 1,
@@ -150,25 +132,27 @@ impl<D: Device> GpuGroup<D> {
         })
     }
 
-    /// Binds the variables of two rounds of the layer's sumcheck.
-    pub(in super::super) fn bind_squares(
+    /// Binds the variables of three rounds of the layer's sumcheck.
+    pub(in super::super) fn bind_groups(
         &self,
         fractions: &ShardedFractions<D>,
-        challenges: [QM31; 2],
+        corners: &[QM31],
     ) -> Fractions<D> {
         self.merge_if_small(ShardedFractions {
             group: fractions.group.clone(),
-            shards: self.map_parallel(|i, gpu| gpu.bind_squares(&fractions.shards[i], challenges)),
+            shards: self.map_parallel(|i, gpu| {
+                gpu.bind_groups(&fractions.shards[i], &gpu.upload_ext(corners))
+            }),
             tiles: fractions.tiles.clone(),
-            tile_log: fractions.tile_log - 2,
-            log_size: fractions.log_size - 2,
+            tile_log: fractions.tile_log - GRAM_ROUNDS,
+            log_size: fractions.log_size - GRAM_ROUNDS,
             stored_len: bound_len(fractions.stored_len),
         })
     }
 
-    /// Moves a layer above the leaves to the first GPU if its tiles are smaller than a square.
+    /// Moves a layer above the leaves to the first GPU if its tiles are smaller than a group.
     fn merge_if_small(&self, layer: ShardedFractions<D>) -> Fractions<D> {
-        if layer.tile_log >= SQUARE_LOG {
+        if layer.tile_log >= GROUP_LOG {
             return Fractions(LayerStorage::Sharded(layer));
         }
         let first = &self.gpus[0];

@@ -6,10 +6,10 @@
 //! Rows to encode and weights are distributed in whole rows. Data that a GPU needs but does not
 //! have is copied to it, so placement affects only the cost of a step, never its result.
 
-mod chips;
 mod claims;
 mod lookups;
 mod rows;
+mod tables;
 mod transfer;
 mod vectors;
 
@@ -25,10 +25,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// log2 of the minimum length at which a column or vector is sharded. A smaller shard would not
 /// keep a GPU busy for the duration of a launch.
 pub(super) const SHARD_MIN_LOG: usize = 16;
-/// log2 of the length below which a vector's shards are merged again (4 KiB).
-const MERGE_LOG: usize = 8;
 /// log2 of the number of leaves in the smallest lookup tile.
-const MIN_TILE_LOG: usize = super::gkr::SQUARE_LOG;
+const MIN_TILE_LOG: usize = super::gram::GROUP_LOG;
 
 /// The GPUs of a group, each with its own single-GPU backend.
 pub(super) struct GpuGroup<D: Device> {
@@ -125,14 +123,6 @@ impl<D: Device> CudaBackend<D> {
 impl<D: Device> GpuGroup<D> {
     fn should_shard(&self, len: usize) -> bool {
         len.is_power_of_two() && len >> self.shard_min_log > 0
-    }
-
-    /// Returns the minimum length at which a vector stays sharded. Both elements of each pair must
-    /// be on the same GPU.
-    fn min_sharded_len(&self) -> usize {
-        1 << MERGE_LOG
-            .min(self.shard_min_log - 1)
-            .max(self.units_log + 1)
     }
 
     /// Returns the units assigned to a GPU.

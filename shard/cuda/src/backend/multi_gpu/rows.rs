@@ -5,7 +5,7 @@
 use super::super::CudaBackend;
 use super::super::codewords::Words;
 use super::super::launch::{Buffer, Column, Ext};
-use super::super::multiply::Matrices;
+use super::super::multiply::{ByteColumns, Matrices};
 use super::super::tree::{LeafHasher, ROWS_PER_HASH_BLOCK};
 use super::GpuGroup;
 use super::transfer::Part;
@@ -207,8 +207,7 @@ impl<D: Device> GpuGroup<D> {
         &self,
         backend: &CudaBackend<D>,
         matrices: &Matrices<'_, D>,
-        x: &Buffer<D>,
-        columns: usize,
+        x: &ByteColumns<D>,
     ) -> Buffer<D> {
         let mut parts = Vec::new();
         for &(shape, offset) in matrices.entries {
@@ -221,11 +220,11 @@ impl<D: Device> GpuGroup<D> {
         }
         let needs_input =
             |gpu: &CudaBackend<D>| parts.iter().any(|(part, _)| gpu.is_local(&part.data));
-        let x = Buffer::from_copies(
+        let copies = Buffer::from_copies(
             self.gpus
                 .iter()
                 .filter(|gpu| needs_input(gpu))
-                .map(|gpu| gpu.to_local(x))
+                .map(|gpu| gpu.to_local(&x.bytes))
                 .collect(),
         );
         let multiply = |(part, inputs): &(Part<'_, D>, usize)| {
@@ -245,9 +244,10 @@ impl<D: Device> GpuGroup<D> {
                 )],
                 ..*matrices
             };
+            let bytes = part.gpu.to_local(&copies);
             part.gpu
-                .multiply_one_digit(&part_matrix, &part.gpu.to_local(&x), columns)
-                .slice(0, 4 * outputs * columns)
+                .multiply_one_digit(&part_matrix, &ByteColumns { bytes, ..*x })
+                .slice(0, 4 * outputs * x.count)
         };
         self.gpus[0].concatenate(&parts.iter().map(multiply).collect::<Vec<_>>())
     }

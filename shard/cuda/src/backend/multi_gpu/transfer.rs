@@ -200,7 +200,11 @@ impl<D: Device> CudaBackend<D> {
     }
 
     /// Builds a buffer from the shards that `make` returns. A short buffer stays on this GPU.
-    fn sharded(&self, bytes: usize, make: impl Fn(&Self, Range<usize>) -> Buffer<D>) -> Buffer<D> {
+    pub(in super::super) fn sharded(
+        &self,
+        bytes: usize,
+        make: impl Fn(&Self, Range<usize>) -> Buffer<D>,
+    ) -> Buffer<D> {
         let group = self.group.as_deref();
         let Some(group) = group.filter(|_| bytes >> self.shard_min_log > 0) else {
             return make(self, 0..bytes);

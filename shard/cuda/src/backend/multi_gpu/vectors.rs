@@ -2,14 +2,24 @@
 //! up the partial sums of a sumcheck round.
 
 use super::super::CudaBackend;
-use super::super::launch::{Buffer, Column, EXT_BYTES, Ext};
-use super::super::vectors::{Halving, TensorProduct, WeightedTerm};
+use super::super::binding::{Binding, RowVector};
+use super::super::launch::{Buffer, Column, EXT_BYTES, Ext, Placement};
+use super::super::sum_tables::LINEAR_ROUNDS;
+use super::super::vectors::TensorProduct;
 use super::GpuGroup;
 use crate::device::Device;
 use bytemuck::cast_slice;
 use obelysk_protocol::field::QM31;
-use obelysk_shard::kernels::proof::{Combination, Evals, ProofKernels as _, Sum};
+use obelysk_shard::kernels::proof::{Evals, ProofKernels as _, Sum};
 use std::ops::Range;
+
+/// The GPUs that build a vector.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Spread {
+    FirstGpu,
+    Sharded,
+    Replicated,
+}
 
 /// An item on which a GPU works.
 struct Assigned<'a, T> {
@@ -37,30 +47,37 @@ impl<D: Device> GpuGroup<D> {
         }
     }
 
-    /// Builds one vector for each item. An item is sharded if `is_sharded` says so, and otherwise
-    /// belongs to the first GPU. `build` receives a GPU and its items, and returns their vectors or
-    /// shards in order.
+    /// Builds one vector for each item, on the GPUs that `spread` names. `build` receives a GPU and
+    /// its items, and returns their vectors or shards in order.
     fn build_vectors<T: Sync>(
         &self,
         items: &[T],
-        is_sharded: impl Fn(&T) -> bool + Sync,
+        spread: impl Fn(&T) -> Spread + Sync,
         build: impl Fn(&CudaBackend<D>, &[Assigned<'_, T>]) -> Vec<Ext<D>> + Sync,
     ) -> Vec<Ext<D>> {
         let mut per_gpu = self.map_parallel(|i, gpu| {
             let assign = |item| {
-                let shard = is_sharded(item).then_some(i);
-                (i == 0 || shard.is_some()).then_some(Assigned { item, shard })
+                let shard = (spread(item) == Spread::Sharded).then_some(i);
+                (i == 0 || spread(item) != Spread::FirstGpu).then_some(Assigned { item, shard })
             };
             build(gpu, &items.iter().filter_map(assign).collect::<Vec<_>>()).into_iter()
         });
         let vector = |item| {
-            if !is_sharded(item) {
+            if spread(item) == Spread::FirstGpu {
                 return per_gpu[0].next();
             }
-            let shards: Vec<_> = per_gpu.iter_mut().filter_map(Iterator::next).collect();
-            Some(Ext {
-                len: shards.iter().map(|shard| shard.len).sum(),
-                data: Buffer::from_shards(shards.into_iter().map(|shard| shard.data).collect()),
+            let parts: Vec<_> = per_gpu.iter_mut().filter_map(Iterator::next).collect();
+            let buffers = parts.iter().map(|part| part.data.clone()).collect();
+            Some(if spread(item) == Spread::Sharded {
+                Ext {
+                    data: Buffer::from_shards(buffers),
+                    len: parts.iter().map(|shard| shard.len).sum(),
+                }
+            } else {
+                Ext {
+                    data: Buffer::from_copies(buffers),
+                    len: parts[0].len,
+                }
             })
         };
         items.iter().filter_map(vector).collect()
@@ -87,8 +104,14 @@ impl<D: Device> GpuGroup<D> {
 
     /// Computes whole tensor products, the long ones as sharded vectors.
     pub(in super::super) fn tensor_products(&self, products: &[TensorProduct]) -> Vec<Ext<D>> {
-        let is_long = |product: &TensorProduct| self.should_shard(product.range.len());
-        self.build_vectors(products, is_long, |gpu, assigned| {
+        let spread = |product: &TensorProduct| {
+            if self.should_shard(product.range.len()) {
+                Spread::Sharded
+            } else {
+                Spread::FirstGpu
+            }
+        };
+        self.build_vectors(products, spread, |gpu, assigned| {
             let part = |&Assigned { item, shard }: &Assigned<'_, TensorProduct>| TensorProduct {
                 range: self.assigned_range(shard, item.range.len()),
                 ..item.clone()
@@ -109,55 +132,36 @@ impl<D: Device> GpuGroup<D> {
         }
     }
 
-    /// Computes linear combinations of columns, the long ones as sharded vectors.
-    pub(in super::super) fn combine_columns(
-        &self,
-        combinations: &[Combination<'_, Column<D>>],
-    ) -> Vec<Ext<D>> {
-        let is_long = |c: &Combination<'_, Column<D>>| self.should_shard(1 << c.log_size);
-        self.build_vectors(combinations, is_long, |gpu, assigned| {
-            // A column that had to be copied to this GPU must live until the launch.
-            let mut local_columns = Vec::new();
-            let mut lens = Vec::new();
-            let mut terms = Vec::new();
-            for &Assigned { item, shard } in assigned {
-                let term = |&(column, weight): &(&Column<D>, QM31)| {
-                    let local = self.assigned_column(shard, column);
-                    let term = WeightedTerm::new(local.data.address(), weight);
-                    local_columns.push(local);
-                    term
-                };
-                terms.push(item.terms.iter().map(term).collect());
-                lens.push(self.assigned_range(shard, 1 << item.log_size).len());
-            }
-            gpu.combine_local_columns(&lens, terms)
-        })
-    }
-
     fn has_sharded_pairs(&self, v: &Ext<D>) -> bool {
         v.data.is_sharded() && v.len >> self.units_log >= 2
     }
 
-    /// Halves vectors, and moves those that have become short to the first GPU.
-    pub(in super::super) fn halve(&self, vectors: &[&Ext<D>], halving: Halving) -> Vec<Ext<D>> {
-        let is_sharded = |v: &&Ext<D>| self.has_sharded_pairs(v);
-        let mut halves = self.build_vectors(vectors, is_sharded, |gpu, assigned| {
-            let local: Vec<_> = assigned
-                .iter()
-                .map(|a| self.assigned_vector(a.shard, a.item))
-                .collect();
-            gpu.halve_local(&local.iter().collect::<Vec<_>>(), halving)
-        });
-        // An eq vector is half as long as the vector that it weights.
-        let min_len = match halving {
-            Halving::Bind(_) => self.min_sharded_len(),
-            Halving::DropLow => self.min_sharded_len() / 2,
+    /// Binds the lowest variables of vectors where they are stored. Those whose units have become
+    /// shorter than a stage's runs move to the first GPU.
+    pub(in super::super) fn bind_rows(
+        &self,
+        vectors: &[&RowVector<D>],
+        challenges: &[QM31],
+    ) -> Vec<Ext<D>> {
+        let len = |vector: &RowVector<D>| vector.len_after(challenges.len());
+        let spread = |vector: &&RowVector<D>| match vector.data.placement {
+            Placement::Sharded(_) if len(vector) >> self.units_log > 0 => Spread::Sharded,
+            Placement::Replicated(_) => Spread::Replicated,
+            _ => Spread::FirstGpu,
         };
-        let short = halves
+        let mut bound = self.build_vectors(vectors, spread, |gpu, assigned| {
+            let bindings = assigned.iter().map(|&Assigned { item, shard }| Binding {
+                vector: item,
+                range: self.assigned_range(shard, len(item)),
+            });
+            gpu.bind_local(&bindings.collect::<Vec<_>>(), challenges)
+        });
+        let is_short = |v: &Ext<D>| v.len >> (self.units_log + LINEAR_ROUNDS) == 0;
+        let short = bound
             .iter_mut()
-            .filter(|v| v.data.is_sharded() && v.len < min_len);
+            .filter(|v| v.data.is_sharded() && is_short(v));
         self.merge_shards(short.collect());
-        halves
+        bound
     }
 
     /// Moves short sharded vectors to the first GPU, with one download from each GPU.
@@ -190,11 +194,9 @@ impl<D: Device> GpuGroup<D> {
     /// Checks whether a sum is computed over shards. The first GPU computes all other sums.
     fn is_sharded_sum(&self, sum: &Sum<'_, CudaBackend<D>>) -> bool {
         match sum {
-            Sum::First(_) | Sum::ChipValue(_) => false,
+            Sum::First(_) => false,
             Sum::Column(column, eq) => column.data.is_sharded() && column.len == eq.len,
-            Sum::Linear(_, vector) => self.has_sharded_pairs(vector),
             Sum::Product(factors, _) => factors.iter().any(|f| self.has_sharded_pairs(f)),
-            Sum::Chip(chip, _) => !chip.shards.is_empty(),
         }
     }
 
@@ -211,7 +213,7 @@ impl<D: Device> GpuGroup<D> {
             let parts: Vec<_> = assigned
                 .iter()
                 .zip(&operands)
-                .map(|(&s, operands)| operands.part_of(shard(s), &sums[s]))
+                .map(|(&s, operands)| operands.part_of(&sums[s]))
                 .collect();
             let values = gpu.local_sums(&parts);
             assigned.into_iter().zip(values).collect::<Vec<_>>()
@@ -241,10 +243,7 @@ impl<D: Device> GpuGroup<D> {
                 local_column = Some(self.assigned_column(shard, column));
                 vec![local(eq)]
             }
-            Sum::Linear(eq_weights, vector) => vec![local(eq_weights), local(vector)],
             Sum::Product(factors, _) => factors.iter().map(|f| local(f)).collect(),
-            Sum::Chip(_, eq_weights) => vec![local(eq_weights)],
-            Sum::ChipValue(_) => Vec::new(),
         };
         Operands {
             vectors,
@@ -261,21 +260,14 @@ struct Operands<D: Device> {
 
 impl<D: Device> Operands<D> {
     /// Returns the part of `sum` that reads these operands.
-    fn part_of<'a>(
-        &'a self,
-        shard: Option<usize>,
-        sum: &Sum<'a, CudaBackend<D>>,
-    ) -> Sum<'a, CudaBackend<D>> {
+    fn part_of<'a>(&'a self, sum: &Sum<'a, CudaBackend<D>>) -> Sum<'a, CudaBackend<D>> {
         let vectors = &self.vectors;
         match *sum {
             Sum::First(_) => Sum::First(&vectors[0]),
             Sum::Column(column, _) => {
                 Sum::Column(self.column.as_ref().unwrap_or(column), &vectors[0])
             }
-            Sum::Linear(..) => Sum::Linear(&vectors[0], &vectors[1]),
             Sum::Product(..) => Sum::Product(vectors.iter().collect(), None),
-            Sum::Chip(chip, _) => Sum::Chip(shard.map_or(chip, |i| &chip.shards[i]), &vectors[0]),
-            Sum::ChipValue(chip) => Sum::ChipValue(chip),
         }
     }
 }

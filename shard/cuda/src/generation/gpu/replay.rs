@@ -230,11 +230,7 @@ mod tests {
         let record = |gpu: &GenerationGpu| {
             was_called.set(true);
             let grid = Grid::for_elements(1);
-            gpu.launch(
-                "copy_page",
-                grid,
-                &[&page.at(0), &8u32, &1u32, &1u32, &page.at(16)],
-            )
+            gpu.launch("copy_page", grid, &[&page.at(0), &1u32, &page.at(16)])
         };
         gpu.replay(&[key], record).unwrap();
         was_called.get()

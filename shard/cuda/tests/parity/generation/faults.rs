@@ -187,7 +187,7 @@ fn the_cpu_continues_with_the_same_results_after_a_failure_at_any_step() {
 fn a_gpu_that_miscomputes_generates_nothing() {
     let Some(host) = devices::host() else { return };
     let model = toy::int16(&llama());
-    for skipped_kernel in ["attention_mix", "choose_tokens"] {
+    for skipped_kernel in ["prefill_mix", "choose_tokens"] {
         let gpu = GenerationGpu::new(Arc::new(Wrapper {
             skipped_kernel,
             ..Wrapper::new(host.with_thread_order(0))

@@ -18,8 +18,9 @@ use obelysk_test_gpu::host::Host;
 use std::sync::Arc;
 
 /// The kernels that only layers with features launch.
-pub const KERNELS: [&str; 8] = [
+pub const KERNELS: [&str; 9] = [
     "activate_experts",
+    "multiply_expert_tiles",
     "multiply_experts",
     "normalise_branch",
     "normalise_heads",

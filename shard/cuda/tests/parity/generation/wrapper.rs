@@ -1,4 +1,4 @@
-//! Wraps the emulated device, to make it older, failing or miscomputing.
+//! Wraps the emulated device, to make it older, smaller, failing or miscomputing.
 
 use obelysk_cuda::device::{Arg, Collective, DeviceInfo, LaunchShape};
 use obelysk_cuda::{Device, DeviceError};
@@ -13,6 +13,8 @@ pub struct Wrapper {
     pub host: Host,
     /// The architecture that the device reports.
     pub architecture: u32,
+    /// The multiprocessors that it reports.
+    pub multiprocessors: Option<usize>,
     /// Launches that succeed before all further ones fail.
     pub launches_left: AtomicIsize,
     /// A kernel whose launches do nothing.
@@ -23,6 +25,7 @@ impl Wrapper {
     pub fn new(host: Host) -> Self {
         Self {
             architecture: host.facts().architecture,
+            multiprocessors: None,
             host,
             launches_left: AtomicIsize::new(isize::MAX),
             skipped_kernel: "",
@@ -40,6 +43,10 @@ impl Device for Wrapper {
             architecture: self.architecture,
             ..self.host.facts()
         }
+    }
+
+    fn multiprocessors(&self) -> Option<usize> {
+        self.multiprocessors
     }
 
     fn used(&self) -> usize {

@@ -1052,9 +1052,21 @@ impl SavedRows {
 /// Transposes rows of equal length into the layout of a proof's hidden state.
 #[must_use]
 pub fn channel_major(rows: &[&[i32]]) -> Vec<i32> {
-    (0..rows.first().map_or(0, |row| row.len()))
-        .flat_map(|channel| rows.iter().map(move |row| row[channel]))
-        .collect()
+    /// The channels in one cache line. Taking them together reads each line of a row once.
+    const LINE_CHANNELS: usize = 16;
+    let width = rows.first().map_or(0, |row| row.len());
+    let mut out = vec![0; width * rows.len()];
+    let bands = out.chunks_mut(LINE_CHANNELS * rows.len().max(1));
+    for (band, out) in bands.enumerate() {
+        for (tile, tile_rows) in rows.chunks(LINE_CHANNELS).enumerate() {
+            for (channel, out) in (band * LINE_CHANNELS..).zip(out.chunks_exact_mut(rows.len())) {
+                for (cell, row) in out[tile * LINE_CHANNELS..].iter_mut().zip(tile_rows) {
+                    *cell = row[channel];
+                }
+            }
+        }
+    }
+    out
 }
 
 #[cfg(test)]

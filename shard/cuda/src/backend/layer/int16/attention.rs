@@ -1,12 +1,10 @@
-//! Computes attention, one block of queries at a time.
+//! Computes attention: its queries, keys and values, and the rounding of the weighted sums that
+//! `scores.rs` makes of them.
 
 use super::keys::Keys;
-use super::soft_cap::CapTable;
-use super::{Cells, Int16Pass, NULL, u32_arg, u64_arg};
-use crate::backend::launch::{Buffer, THREADS_PER_BLOCK, WARP_SIZE};
+use super::{Cells, Int16Pass, NULL, u32_arg};
 use crate::backend::layer::retained::RetainedSteps;
-use crate::device::{Arg, Device};
-use bytemuck::cast_slice;
+use crate::device::Device;
 use obelysk_protocol::circuit::Pass;
 use obelysk_protocol::circuit::descriptor::{FeatureMatrix, Int16Layer, Latents};
 use obelysk_protocol::circuit::int16::{CARRY_LOW_BITS, FINE_BITS, Mass};
@@ -15,17 +13,6 @@ use std::ops::Range;
 /// Column suffixes for a key of a softmax: its index into the exponential table, a flag that the
 /// index is beyond the table, and the table's values at that index and the one before.
 pub(super) const WEIGHT_COLUMNS: [&str; 4] = [".index", ".beyond", ".p", ".before"];
-/// The side of a warp's tile in the two products, as in `attention_products.cu`.
-const PRODUCT_TILE: usize = 32;
-/// Number of warps in a thread block of those products. They share their queries.
-const PRODUCT_WARPS: usize = 4;
-/// Number of keys that a warp of the weighted sums takes. Its tile's atomic additions then cost little.
-const KEYS_PER_WARP: usize = 1024;
-/// Number of softmax rows in a thread block, as in `int16_attention.cu`.
-const SOFTMAX_ROWS: usize = 8;
-/// Number of keys for which a thread block of the softmax gets one more warp. Each thread then has
-/// eight of them.
-const SOFTMAX_KEYS_PER_WARP: usize = 32;
 
 /// Returns the columns of a softmax's rows, whose parts are named by `name`. Lambda is the least
 /// offset for which a row's weights sum to at most their mass. `below` and `above` are the margins that
@@ -43,26 +30,8 @@ pub(super) fn softmax_row_columns(name: impl Fn(&str) -> String, has_sink: bool)
     columns
 }
 
-/// The arrays that all blocks of queries share.
-struct Attention<D: Device> {
-    q: Cells<D>,
-    k: Cells<D>,
-    v: Cells<D>,
-    keys: Keys,
-    /// The weighted sums of the values, or of their low bits and of their rest in fine attention.
-    sums: Vec<WeightedSums<D>>,
-    /// [`Keys::visible`] on the device.
-    visible: Buffer<D>,
-    score_shift: u8,
-    cap: Option<CapTable<D>>,
-    sinks: Option<Buffer<D>>,
-    mass: Mass,
-}
-
-/// The weighted sums of `(value >> shift) & mask`.
+/// The weighted sums of the values, or in fine attention of their low bits or of their rest.
 struct WeightedSums<D: Device> {
-    shift: usize,
-    mask: u32,
     sums: Cells<D>,
     /// Whether `sums` was retained, and is therefore complete already.
     is_retained: bool,
@@ -91,52 +60,38 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             None => Vec::new(),
         };
         let pages = &pages[keys.pages.clone()];
-        let mass = Mass::of_attention(features);
-        let parts: &[(usize, u32)] = match mass {
-            Mass::Standard => &[(0, u32::MAX)],
-            Mass::Fine => {
-                // The low bits have no column.
-                let blocks = self.existing_blocks("v", ".coarse");
-                (self.over(&own.blocks)).write_limbs(
-                    &v,
-                    &blocks,
-                    &[".fine", ".coarse"],
-                    FINE_BITS as u8,
-                )?;
-                self.write_coarse_pages(pages, keys.pages.start)?;
-                &[(0, (1 << FINE_BITS) - 1), (FINE_BITS, u32::MAX)]
-            }
-        };
-        let with_sums = |&(shift, mask)| self.weighted_sums(shift, mask, q.len);
-        let attention = Attention {
-            sums: parts.iter().map(with_sums).collect(),
-            q,
-            k: self.after_pages(pages, 0, k),
-            v: self.after_pages(pages, 1, v),
-            mass,
-            visible: self.pass.backend.constant(cast_slice(&keys.visible)),
-            keys,
-            score_shift: spec.score_shift,
-            cap: self.cap_table(),
-            sinks: self.upload_biases(&features.sinks).0,
-        };
-        for block in 0..self.blocks.count {
-            self.attend(&attention, block, &attention.keys.met_by(block)?)?;
+        let is_fine = Mass::of_attention(features) == Mass::Fine;
+        if is_fine {
+            // The low bits have no column.
+            let blocks = self.existing_blocks("v", ".coarse");
+            (self.over(&own.blocks)).write_limbs(
+                &v,
+                &blocks,
+                &[".fine", ".coarse"],
+                FINE_BITS as u8,
+            )?;
+            self.write_coarse_pages(pages, keys.pages.start)?;
         }
+        let low = is_fine.then(|| self.weighted_sums(q.len));
+        let whole = self.weighted_sums(q.len);
+        let output = |weighted: Option<&WeightedSums<D>>| {
+            (weighted.filter(|it| !it.is_retained)).map_or(NULL, |it| it.sums.arg())
+        };
+        let outputs = [Some(&whole), low.as_ref()].map(output);
+        self.attend(spec, &keys, pages, [q, k, v], outputs)?;
+        let sums: Vec<_> = low.into_iter().chain([whole]).collect();
         if let Some(retained) = &self.pass.retained {
-            for weighted in attention.sums.iter().filter(|it| !it.is_retained) {
+            for weighted in sums.iter().filter(|it| !it.is_retained) {
                 retained.retain(&weighted.sums.data);
             }
         }
-        self.round_mix(&attention.sums, features.mix_shift().into())
+        self.round_mix(&sums, features.mix_shift().into())
     }
 
     /// Returns `len` retained sums, or else zeros to which they are added.
-    fn weighted_sums(&self, shift: usize, mask: u32, len: usize) -> WeightedSums<D> {
+    fn weighted_sums(&self, len: usize) -> WeightedSums<D> {
         let retained = self.pass.retained.as_ref().and_then(RetainedSteps::reuse);
         WeightedSums {
-            shift,
-            mask,
             is_retained: retained.is_some(),
             sums: retained.map_or_else(|| self.pass.zero_cells(len), |data| Cells { data, len }),
         }
@@ -146,7 +101,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     fn round_mix(&mut self, values: &[WeightedSums<D>], shift: usize) -> Option<Cells<D>> {
         let [low, coarse] = values else {
             let sums = &values.first()?.sums;
-            let mix = self.coarsen(sums, None, shift);
+            let mix = self.coarsen(sums, shift);
             return self.write_column(sums, "mix", ".sum").map(|()| mix);
         };
         let blocks = self.existing_blocks("mix", ".sum");
@@ -163,7 +118,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             log,
         ];
         let sums = self.compute_cells("join_limb_sums", low.sums.len, &args);
-        Some(self.coarsen(&sums, None, shift))
+        Some(self.coarsen(&sums, shift))
     }
 
     /// Computes the latents of the current rows. Like `normed`, the result has all rows of the text,
@@ -230,134 +185,5 @@ impl<D: Device> Int16Pass<'_, '_, D> {
                 .apply_rope("k.turn", &k, model.kv_heads, &tables)?;
         }
         Some([q, k, v])
-    }
-
-    /// Computes the weighted sums of the queries in `block`, which meet these keys.
-    fn attend(
-        &mut self,
-        attention: &Attention<D>,
-        block: usize,
-        keys: &Range<usize>,
-    ) -> Option<()> {
-        let model = self.input.model;
-        let backend = self.pass.backend;
-        let token_log = self.blocks.log;
-        let order = model.order();
-        let heads = model.heads as usize;
-        let shape = [
-            self.rows_arg(),
-            u64_arg(attention.keys.len()),
-            self.token_arg(),
-            u32_arg(order.low_log()),
-            u32_arg(heads >> order.low_log()),
-            u32_arg(order.blocks()),
-            u32_arg(keys.len()),
-        ];
-        // Every head has this many tiles for each 32 queries.
-        let launch = |kernel, tiles: usize, args: &[&[Arg]]| {
-            let warps = heads * (1usize << token_log).div_ceil(PRODUCT_TILE) * tiles;
-            let threads = PRODUCT_WARPS.min(warps) as u32 * WARP_SIZE;
-            let blocks = warps.div_ceil(PRODUCT_WARPS) as u64;
-            backend.launch_grid(kernel, blocks, threads, 0, &args.concat());
-        };
-        let first_query = block << token_log;
-        let scores = self.pass.allocate_cells((heads * keys.len()) << token_log);
-        let inputs = [
-            attention.q.arg_at(first_query),
-            attention.k.arg_at(keys.start),
-        ];
-        let channels = [model.qk_part_log(), model.head_dim as usize].map(u32_arg);
-        let tiles = keys.len().div_ceil(PRODUCT_TILE);
-        launch(
-            "block_scores",
-            tiles,
-            &[&inputs, &shape, &channels, &[scores.arg()]],
-        );
-
-        let weights = self.softmax(attention, block, keys, scores)?;
-        let inputs = [weights.arg(), attention.v.arg_at(keys.start)];
-        let sizes = [order.part_log(), model.head_dim as usize, KEYS_PER_WARP].map(u32_arg);
-        let tiles =
-            keys.len().div_ceil(KEYS_PER_WARP) * (model.head_dim as usize).div_ceil(PRODUCT_TILE);
-        for weighted in attention.sums.iter().filter(|it| !it.is_retained) {
-            let output = [
-                u32_arg(weighted.shift),
-                Arg::U32(weighted.mask),
-                weighted.sums.arg_at(first_query),
-            ];
-            launch("block_mix", tiles, &[&inputs, &shape, &sizes, &output]);
-        }
-        Some(())
-    }
-
-    /// Turns one block's scores into attention weights, and writes the columns of both.
-    fn softmax(
-        &mut self,
-        attention: &Attention<D>,
-        block: usize,
-        keys: &Range<usize>,
-        scores: Cells<D>,
-    ) -> Option<Cells<D>> {
-        let low_log = self.input.model.order().low_log();
-        // Heads form blocks of `2^low_log`; `groups` counts the blocks of query heads.
-        let groups = self.input.model.heads as usize >> low_log;
-        let queries = scores.len / keys.len();
-        let pairs = |group| {
-            let numbers = attention.keys.block_numbers(keys);
-            numbers.map(move |key_block| format!("score.{block}.{key_block}.{group}"))
-        };
-        let names: Vec<String> = (0..groups).flat_map(pairs).collect();
-        let suffixes = [&WEIGHT_COLUMNS[..], &[".sum"]].concat();
-        let score_columns = self.take_targets(&names, &suffixes, scores.len)?;
-        // The softmax reads the capped scores, but the column of sums must hold the products.
-        let (scores, uncapped) = match &attention.cap {
-            Some(cap) => (
-                self.over(&(0..1)).soft_cap(cap, &names, &scores)?,
-                Some(scores),
-            ),
-            None => (scores, None),
-        };
-        let row_columns = |i| {
-            let columns = softmax_row_columns(|part| format!("{part}.{i}"), true);
-            columns.into_iter().chain([format!("mass.{i}.far")])
-        };
-        let names: Vec<String> = (block * groups..(block + 1) * groups)
-            .flat_map(row_columns)
-            .collect();
-        let query_columns =
-            (self.pass.store).take_targets(&names, names.len() / groups, queries)?;
-        let [exp_at, exp_before] = self.exp_tables(attention.mass);
-        let first_query = block << self.blocks.log;
-        let [score_addresses, score_log] = score_columns.args();
-        let args = [
-            scores.arg(),
-            uncapped.as_ref().map_or(NULL, Cells::arg),
-            attention.sinks.as_ref().map_or(NULL, Buffer::arg),
-            exp_at.arg(),
-            exp_before.arg(),
-            (attention.visible).arg_at(size_of::<[u32; 2]>() * first_query),
-            self.token_arg(),
-            u32_arg(low_log),
-            Arg::U32(attention.score_shift.into()),
-            u32_arg(keys.start),
-            u32_arg(keys.len()),
-            u32_arg(attention.keys.gap.start),
-            u32_arg(attention.keys.gap.len()),
-            score_addresses,
-            score_log,
-            query_columns.addresses.arg(),
-            u64_arg(queries),
-        ];
-        // The warps of a block share its queries' keys, so a short text needs fewer of them.
-        let warps =
-            (keys.len().div_ceil(SOFTMAX_KEYS_PER_WARP) as u32).min(THREADS_PER_BLOCK / WARP_SIZE);
-        self.pass.backend.launch_grid(
-            "block_softmax",
-            queries.div_ceil(SOFTMAX_ROWS) as u64,
-            warps * WARP_SIZE,
-            4 * SOFTMAX_ROWS * warps as usize,
-            &args,
-        );
-        Some(scores)
     }
 }

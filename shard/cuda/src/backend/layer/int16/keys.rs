@@ -50,6 +50,11 @@ impl Keys {
         self.gap.end
     }
 
+    /// Returns the number of own rows.
+    pub(crate) fn rows(&self) -> usize {
+        self.blocks.rows()
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.page_keys() + self.blocks.rows()
     }

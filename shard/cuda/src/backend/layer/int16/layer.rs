@@ -2,7 +2,8 @@
 //! hands on the other rows unchanged.
 
 use super::residual::Branch;
-use super::{Cells, Int16Pass, u64_arg};
+use super::{Cells, Int16Pass, LIMBS, NULL, u64_arg};
+use crate::backend::launch::Buffer;
 use crate::device::{Arg, Device};
 use obelysk_model::infer::int16::accelerator::{Overflow, RangeMonitor};
 use obelysk_protocol::circuit::Pass;
@@ -76,7 +77,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         let features = &spec.features;
         let mut x = self.select_rows(&input.x);
         if features.stream_shift != 0 {
-            x = self.coarsen(&x, None, features.stream_shift.into());
+            x = self.coarsen(&x, features.stream_shift.into());
             self.write_two_limbs(&x, "shifted", SHIFTED_LOW_BITS)?;
         }
         let mixed = match &features.delta_rule {
@@ -116,39 +117,58 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     ) -> Option<Cells<D>> {
         let len = spec.inner_width(self.input.model) as usize * self.rows();
         let acc = self.multiply_next(1 + usize::from(spec.gated.is_some()), normed, 1, 0)?;
-        let mut inner = self.finish_projection("gate", &acc.slice(0, len), &spec.gate_bias)?;
-        inner = self.activate(spec, &inner)?;
-        if let Some(shift) = spec.gated {
-            let up = self.finish_projection("up", &acc.slice(len, len), &[])?;
-            self.write_column(&inner, "inner", ".g")?;
-            inner = self.compute_cells(
-                "gate_cells",
-                len,
-                &[inner.arg(), up.arg(), Arg::U32(shift.into())],
-            );
-        }
+        let gate = self.finish_projection("gate", &acc.slice(0, len), &spec.gate_bias)?;
+        let up = match spec.gated {
+            Some(_) => Some(self.finish_projection("up", &acc.slice(len, len), &[])?),
+            None => None,
+        };
         drop(acc);
-        self.write_two_limbs(&inner, "inner", spec.down.low)?;
+        let inner = self.apply_gate(spec, &gate, up.as_ref(), spec.down.low)?;
+        drop((gate, up));
         self.multiply_next(1, &inner, 2, spec.down.low)
     }
 
-    /// Applies the layer's activation, and flags any value that it clips.
-    pub(super) fn activate(&self, spec: &Int16Layer, gate: &Cells<D>) -> Option<Cells<D>> {
-        let out = self.pass.apply_table(gate, &spec.activation)?;
-        if let Some(limit) = RangeMonitor::clipped_activation(spec) {
-            let args = [
-                out.arg(),
-                self.rows_arg(),
-                self.padding_arg(),
-                Arg::U32(limit.cast_unsigned()),
-                out.len_arg(),
-                self.pass.findings.overflow_flag(Overflow::Activation),
-            ];
-            self.pass
-                .backend
-                .launch_over("find_clipped", out.len as u64, &args);
+    /// Activates `gate`, multiplies it by any `factors`, and writes the result's limbs.
+    pub(super) fn apply_gate(
+        &mut self,
+        spec: &Int16Layer,
+        gate: &Cells<D>,
+        factors: Option<&Cells<D>>,
+        low_bits: u8,
+    ) -> Option<Cells<D>> {
+        let targets = self.take_named("inner", &[LIMBS[0], LIMBS[1], ".g"], gate.len)?;
+        let (_table, activation) = self.activation_args(spec, low_bits)?;
+        let inputs = [gate.arg(), factors.map_or(NULL, Cells::arg)];
+        Some(self.compute_runs(
+            "gate_cells",
+            gate.len,
+            &[&inputs, &activation, &targets.args()],
+        ))
+    }
+
+    /// Uploads the layer's activation. Returns its table, which must outlive the launch, and the
+    /// arguments with which a kernel applies it, flags any value that it clips, and splits its product.
+    pub(super) fn activation_args(
+        &self,
+        spec: &Int16Layer,
+        low_bits: u8,
+    ) -> Option<(Buffer<D>, [Arg; 6])> {
+        if spec.activation.len() != 1 << 16 {
+            return None;
         }
-        Some(out)
+        let table = self.pass.upload_integers(&spec.activation);
+        let limit = RangeMonitor::clipped_activation(spec);
+        let args = [
+            table.arg(),
+            Arg::U32(limit.unwrap_or(0).cast_unsigned()),
+            self.padding_arg(),
+            limit.map_or(NULL, |_| {
+                self.pass.findings.overflow_flag(Overflow::Activation)
+            }),
+            Arg::U32(spec.gated.unwrap_or(0).into()),
+            Arg::U32(low_bits.into()),
+        ];
+        Some((table, args))
     }
 
     /// Returns the current rows of an array that has all rows of the text.
@@ -161,9 +181,8 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             all.arg_at(self.first_row),
             u64_arg(text_rows),
             self.rows_arg(),
-            self.rows_arg(),
         ];
-        self.compute_cells("copy_rows", all.len / text_rows * self.rows(), &args)
+        self.compute_runs("copy_rows", all.len / text_rows * self.rows(), &[&args])
     }
 
     /// Overwrites the current rows of an array that has all rows of the text.
@@ -172,12 +191,8 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             new.arg(),
             self.rows_arg(),
             u64_arg(self.input.positions.len()),
-            self.rows_arg(),
-            new.len_arg(),
             all.arg_at(self.first_row),
         ];
-        self.pass
-            .backend
-            .launch_over("copy_rows", new.len as u64, &args);
+        self.launch_runs("copy_rows", new.len, &[&args]);
     }
 }

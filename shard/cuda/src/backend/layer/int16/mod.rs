@@ -15,13 +15,14 @@ mod output_gate;
 mod residual;
 mod rope;
 mod router;
+mod scores;
 mod sigmoid;
 mod soft_cap;
 mod state;
 
 pub(super) use state::NewState;
 
-use super::super::launch::Buffer;
+use super::super::launch::{Buffer, threads_for};
 use super::column_store::{ColumnTargets, block_names, column_names};
 use super::{Cells, ForwardPass};
 use crate::device::{Arg, Device};
@@ -58,6 +59,8 @@ pub(super) struct Int16Pass<'r, 'a, D: Device> {
     blocks: TokenBlocks,
     /// The index of their first row in the text.
     first_row: usize,
+    /// Number of expert slots whose blocks follow one another in the arrays, or 0 outside a mixture.
+    slots: u32,
 }
 
 impl<'r, 'a, D: Device> Int16Pass<'r, 'a, D> {
@@ -68,6 +71,7 @@ impl<'r, 'a, D: Device> Int16Pass<'r, 'a, D> {
             input,
             blocks: TokenBlocks::blocks(input.input.tokens()),
             first_row: 0,
+            slots: 0,
         }
     }
 
@@ -78,6 +82,7 @@ impl<'r, 'a, D: Device> Int16Pass<'r, 'a, D> {
             input: self.input,
             blocks,
             first_row: self.first_row,
+            slots: 0,
         }
     }
 
@@ -152,13 +157,36 @@ impl<'r, 'a, D: Device> Int16Pass<'r, 'a, D> {
             .take_targets(&column_names(blocks, suffixes), suffixes.len(), cells)
     }
 
+    /// Like [`Self::take_targets`], for all blocks of `name` that have the first suffix. In a mixture,
+    /// each slot has its own.
+    fn take_named(
+        &mut self,
+        name: &str,
+        suffixes: &[&str],
+        cells: usize,
+    ) -> Option<ColumnTargets<D>> {
+        let names: Vec<String> = match self.slots {
+            0 => vec![name.to_owned()],
+            slots => (0..slots)
+                .map(|slot| format!("slot{slot}.{name}"))
+                .collect(),
+        };
+        self.take_targets(
+            &self.existing_blocks_of(&names, suffixes[0]),
+            suffixes,
+            cells,
+        )
+    }
+
     /// Writes `x` as a low limb of `bits` bits and a high limb.
     fn write_two_limbs(&mut self, x: &Cells<D>, name: &str, bits: u8) -> Option<()> {
         self.write_limbs(x, &self.existing_blocks(name, LIMBS[0]), &LIMBS, bits)
     }
 
     pub(super) fn write_column(&mut self, x: &Cells<D>, name: &str, suffix: &str) -> Option<()> {
-        self.write_limbs(x, &self.existing_blocks(name, suffix), &[suffix], 0)
+        let targets = self.take_named(name, &[suffix], x.len)?;
+        self.fill_targets(x, &targets, 0);
+        Some(())
     }
 
     /// Splits `x` into limbs of `bits` bits and writes one column per suffix.
@@ -170,21 +198,30 @@ impl<'r, 'a, D: Device> Int16Pass<'r, 'a, D> {
         bits: u8,
     ) -> Option<()> {
         let targets = self.take_targets(blocks, suffixes, x.len)?;
-        let [addresses, log] = targets.args();
-        let args = [
-            x.arg(),
-            self.rows_arg(),
-            self.token_arg(),
-            Arg::U32(bits.into()),
-            u32_arg(suffixes.len()),
-            addresses,
-            log,
-            x.len_arg(),
-        ];
-        self.pass
-            .backend
-            .launch_over("block_columns", x.len as u64, &args);
+        self.fill_targets(x, &targets, bits);
         Some(())
+    }
+
+    fn fill_targets(&self, x: &Cells<D>, targets: &ColumnTargets<D>, bits: u8) {
+        let limbs = [x.arg(), Arg::U32(bits.into()), u32_arg(targets.kinds)];
+        self.launch_runs("block_columns", x.len, &[&limbs, &targets.args()]);
+    }
+
+    /// Launches a kernel with a thread for each run of an array of `n` cells; see `CellRun` in
+    /// `int16.cu`. The array's shape is appended to `args`.
+    fn launch_runs(&self, kernel: &'static str, n: usize, args: &[&[Arg]]) {
+        let runs = (if self.blocks.log < 2 { n } else { n / 4 }) as u64;
+        let threads = threads_for(runs);
+        let mut args = args.concat();
+        args.extend([self.rows_arg(), self.token_arg(), u64_arg(n)]);
+        (self.pass.backend).launch_grid(kernel, runs.div_ceil(threads.into()), threads, 0, &args);
+    }
+
+    /// Like [`Self::launch_runs`], for a kernel that also takes the address of a new array.
+    fn compute_runs(&self, kernel: &'static str, n: usize, args: &[&[Arg]]) -> Cells<D> {
+        let out = self.pass.allocate_cells(n);
+        self.launch_runs(kernel, n, &[&args.concat(), &[out.arg()]]);
+        out
     }
 
     /// Launches a kernel that produces `n` cells. The cell count and the output address are
@@ -213,8 +250,8 @@ impl<'r, 'a, D: Device> Int16Pass<'r, 'a, D> {
         limbs: usize,
         bits: u8,
     ) -> Option<Cells<D>> {
-        let inputs = self.pass.limb_inputs(x, self.rows(), limbs, bits);
-        self.pass.multiply_next(count, &inputs, limbs * self.rows())
+        let x = x.activations(self.rows(), limbs, bits);
+        self.pass.multiply_next(count, &x)
     }
 
     /// Like [`Self::multiply_next`], for a feature's matrix.
@@ -226,25 +263,12 @@ impl<'r, 'a, D: Device> Int16Pass<'r, 'a, D> {
         bits: u8,
     ) -> Option<Cells<D>> {
         let matrix = self.pass.matrices[self.matrix_index(kind)?];
-        let inputs = self.pass.limb_inputs(x, self.rows(), limbs, bits);
-        (self.pass).multiply(&[matrix], None, &inputs, limbs * self.rows())
+        (self.pass).multiply(&[matrix], None, &x.activations(self.rows(), limbs, bits))
     }
 
-    /// Rounds accumulators to 16-bit values and applies the biases, without writing any columns.
-    fn round(&self, acc: &Cells<D>, bias: &[i32]) -> Cells<D> {
-        let (_bias_buffer, bias) = self.upload_biases(bias);
-        self.compute_cells("read_cells", acc.len, &[acc.arg(), bias, self.rows_arg()])
-    }
-
-    /// Rounds `shift` bits off every cell, after multiplying it by its row's factor if there are
-    /// any.
-    fn coarsen(&self, x: &Cells<D>, factors: Option<&Cells<D>>, shift: usize) -> Cells<D> {
-        let factors = factors.map_or(NULL, Cells::arg);
-        self.compute_cells(
-            "coarsen_cells",
-            x.len,
-            &[x.arg(), factors, self.rows_arg(), u32_arg(shift)],
-        )
+    /// Rounds `shift` bits off every cell.
+    fn coarsen(&self, x: &Cells<D>, shift: usize) -> Cells<D> {
+        self.compute_runs("coarsen_cells", x.len, &[&[x.arg(), u32_arg(shift)]])
     }
 
     /// Uploads the two exponential tables of a softmax.
@@ -255,9 +279,21 @@ impl<'r, 'a, D: Device> Int16Pass<'r, 'a, D> {
     /// Rounds a projection of a norm's output, and writes the columns of both the accumulator and
     /// the result.
     fn finish_projection(&mut self, name: &str, acc: &Cells<D>, bias: &[i32]) -> Option<Cells<D>> {
-        let y = self.round(acc, bias);
-        self.write_column(acc, name, ".acc")?;
-        self.write_column(&y, name, ".y")?;
-        Some(y)
+        let (_bias_buffer, bias) = self.upload_biases(bias);
+        self.round_projection(name, acc, bias, NULL)
+    }
+
+    /// Like [`Self::finish_projection`], with the addresses of each channel's bias and of an offset for
+    /// each rounded cell.
+    fn round_projection(
+        &mut self,
+        name: &str,
+        acc: &Cells<D>,
+        bias: Arg,
+        offsets: Arg,
+    ) -> Option<Cells<D>> {
+        let targets = self.take_named(name, &[".acc", ".y"], acc.len)?;
+        let inputs = [acc.arg(), bias, offsets];
+        Some(self.compute_runs("read_cells", acc.len, &[&inputs, &targets.args()]))
     }
 }

@@ -11,6 +11,11 @@ use obelysk_protocol::circuit::int16::{SIGMA, reciprocals};
 // `features.cu` repeats these constants.
 const _: () = assert!(QkNorm::GAIN_LOG == 14 && PostNorm::LOW_LOG == 12);
 
+/// Target number of threads that write the columns of a norm's rows.
+const SCALE_THREADS: usize = 1 << 14;
+/// Maximum number of them for one row. Each computes all its columns, and writes a few.
+const MAX_SCALE_STRANDS: usize = 12;
+
 /// Returns the suffixes of a norm's per-row columns, in the order in which the `scale_rows` kernel
 /// writes them. `g` are the 32 base-4 digits of the row's sum of squares. That sum is divided by
 /// `4^sigma` to index a table of reciprocal square roots, and `o` has one flag per possible
@@ -55,7 +60,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
 
     /// Computes a norm that has no columns in this segment.
     pub(super) fn normalise(&self, x: &Cells<D>, spec: &NormSpec) -> Cells<D> {
-        self.compute_norm(x, &[spec.eps], None).values
+        self.compute_norm(x, &[spec.eps], None, None).values
     }
 
     /// Normalises the queries (`side` 0) or the keys (1), and applies their gains.
@@ -88,13 +93,11 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         let low_log = shape.heads_log;
         let groups = shape.groups;
         let order = [
-            self.rows_arg(),
-            self.token_arg(),
             u32_arg(low_log),
             u32_arg(shape.blocks.log - low_log),
             u32_arg(groups),
         ];
-        let x = self.compute_cells("qk_norm_inputs", y.len, &[&[y.arg()][..], &order].concat());
+        let x = self.compute_runs("qk_norm_inputs", y.len, &[&[y.arg()], &order]);
         let blocks = part_block_names(&format!("{name}_norm"), self.blocks.count, groups);
         let rows = TokenBlocks {
             log: self.blocks.log + low_log,
@@ -102,8 +105,8 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         };
         let normed = self.with_blocks(rows).write_norm(&blocks, &x, &[eps])?;
         let gains = gains.map_or(NULL, Cells::arg);
-        let args = [&[normed.values.arg(), gains][..], &order].concat();
-        Some(self.compute_cells("qk_norm_outputs", y.len, &args))
+        let inputs = [normed.values.arg(), gains];
+        Some(self.compute_runs("qk_norm_outputs", y.len, &[&inputs, &order]))
     }
 
     /// Normalises a branch's output, and returns its products with the two limbs of the gains.
@@ -130,16 +133,11 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             normed.mantissas.arg(),
             low_gains.arg(),
             high_gains.arg(),
-            self.rows_arg(),
-            self.token_arg(),
             addresses,
             log,
-            x.len_arg(),
             acc.arg(),
         ];
-        self.pass
-            .backend
-            .launch_over("post_norm_products", x.len as u64, &args);
+        self.launch_runs("post_norm_products", x.len, &[&args]);
         Some(acc)
     }
 
@@ -170,22 +168,17 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             .store
             .contains(&format!("{}.s00", blocks.first()?));
         let targets = self.take_targets(blocks, &norm_row_suffixes(has_low_limb), self.rows())?;
-        let normed = self.compute_norm(x, eps, Some(&targets));
-        self.write_limbs(
-            &normed.values,
-            &self.existing_blocks_of(blocks, ".u"),
-            &[".u"],
-            0,
-        )?;
-        Some(normed)
+        let cells = self.take_targets(&self.existing_blocks_of(blocks, ".u"), &[".u"], x.len)?;
+        Some(self.compute_norm(x, eps, Some(&targets), Some(&cells)))
     }
 
-    /// Computes a norm. Writes its per-row columns only if `targets` is given.
+    /// Computes a norm. Writes the columns of its rows to any `targets`, and its output to any `cells`.
     fn compute_norm(
         &self,
         x: &Cells<D>,
         eps: &[u64],
         targets: Option<&ColumnTargets<D>>,
+        cells: Option<&ColumnTargets<D>>,
     ) -> Normed<D> {
         let backend = self.pass.backend;
         let rows = self.rows();
@@ -194,21 +187,23 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         let kinds = u32_arg(targets.map_or(0, |targets| targets.kinds));
         let table = self.pass.upload_integers(&reciprocals().1);
         let epsilons = backend.upload_u64(eps);
-        let mantissas = self.compute_cells(
-            "scale_rows",
-            rows,
-            &[
-                sums.arg(),
-                epsilons.arg(),
-                u64_arg(rows / eps.len()),
-                table.arg(),
-                kinds,
-                addresses,
-                log,
-            ],
-        );
-        let args = [x.arg(), mantissas.arg(), self.rows_arg()];
-        let values = self.compute_cells("normed_cells", x.len, &args);
+        let strands = targets.map_or(1, |_| (SCALE_THREADS / rows).clamp(1, MAX_SCALE_STRANDS));
+        let mantissas = self.pass.allocate_cells(rows);
+        let args = [
+            sums.arg(),
+            epsilons.arg(),
+            u64_arg(rows / eps.len()),
+            table.arg(),
+            kinds,
+            addresses,
+            log,
+            u32_arg(strands),
+            self.rows_arg(),
+            mantissas.arg(),
+        ];
+        backend.launch_over("scale_rows", (rows * strands) as u64, &args);
+        let args = [x.arg(), mantissas.arg()];
+        let values = self.compute_runs("normed_cells", x.len, &[&args, &optional_targets(cells)]);
         Normed { values, mantissas }
     }
 }

@@ -1,7 +1,7 @@
 //! Projects the output of attention, or of the delta rule, through any output gate.
 
 use super::{Cells, Int16Pass};
-use crate::device::{Arg, Device};
+use crate::device::Device;
 use obelysk_protocol::circuit::descriptor::{FeatureMatrix, Int16Layer};
 
 /// Number of bits in the low limb of a mix that a gate reads.
@@ -23,11 +23,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         let normed = self.select_rows(normed);
         let acc = self.multiply_feature(FeatureMatrix::OutputGate, &normed, 1, 0)?;
         let gate = self.finish_projection("gate", &acc, &[])?;
-        let gate = self.activate(spec, &gate)?;
-        self.write_column(&gate, "inner", ".g")?;
-        let shift = Arg::U32(spec.gated.unwrap_or(0).into());
-        let gated = self.compute_cells("gate_cells", gate.len, &[gate.arg(), mixed.arg(), shift]);
-        self.write_two_limbs(&gated, "inner", low)?;
+        let gated = self.apply_gate(spec, &gate, Some(&mixed), low)?;
         if spec.features.delta_rule.is_some() {
             return self.multiply_feature(FeatureMatrix::DeltaOutput, &gated, 2, low);
         }

@@ -1,6 +1,6 @@
 //! Adds the output of attention or of the feed-forward block to the residual stream.
 
-use super::{Cells, Int16Pass, u32_arg};
+use super::{Cells, Int16Pass, NULL};
 use crate::device::{Arg, Device};
 use obelysk_model::gains;
 use obelysk_model::infer::int16::accelerator::Overflow;
@@ -9,10 +9,9 @@ use obelysk_protocol::circuit::descriptor::{
 };
 
 /// Column suffixes for the residual stream after a branch is added: its three limbs, followed by
-/// the columns that prove the addition's rounding and wrap-around.
-const RESIDUAL_COLUMNS: [&str; 5] = [".x0", ".x1", ".x2", ".wrap", ".top"];
-/// Column suffixes for a projection's two accumulators. Those of a post-norm have no columns.
-const ACCUMULATOR_COLUMNS: [&str; 2] = [".low", ".high"];
+/// the columns that prove the addition's rounding and wrap-around, and the projection's two
+/// accumulators. Those of a post-norm have no columns.
+const RESIDUAL_COLUMNS: [&str; 7] = [".x0", ".x1", ".x2", ".wrap", ".top", ".low", ".high"];
 
 /// A block whose output is added to the residual stream.
 #[derive(Clone, Copy)]
@@ -36,12 +35,12 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             Branch::FeedForward => ("ffn", spec.feed_forward_output()),
         };
         let Some(norms) = spec.features.post_norms else {
-            return self.add(name, Overflow::Stream, projection, x, acc);
+            return self.add(name, Overflow::Stream, projection, Some(x), acc);
         };
         let norm = norms[branch as usize];
         let gains = gains::POST[branch as usize];
         let products = self.normalise_branch(name, projection, norm, gains, acc)?;
-        self.add(name, Overflow::Stream, &norm.addition(), x, &products)
+        self.add(name, Overflow::Stream, &norm.addition(), Some(x), &products)
     }
 
     /// Rounds a branch's accumulators and normalises the result. Returns its products with the two
@@ -54,55 +53,41 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         gains: FeatureMatrix,
         acc: &Cells<D>,
     ) -> Option<Cells<D>> {
-        let zeros = self
-            .pass
-            .zero_cells(self.input.model.width as usize * self.rows());
         let output = self.add(
             &format!("{name}_branch"),
             Overflow::Branch,
             projection,
-            &zeros,
+            None,
             acc,
         )?;
         self.post_norm(&format!("{name}_post_norm"), norm, gains, &output)
     }
 
-    /// Adds accumulators to `x`, and flags `overflow` if a token's value wraps around.
+    /// Adds accumulators to `x` or to zeros, and flags `overflow` if a token's value wraps around.
     fn add(
         &mut self,
         name: &str,
         overflow: Overflow,
         spec: &ResidualProjection,
-        x: &Cells<D>,
+        x: Option<&Cells<D>>,
         acc: &Cells<D>,
     ) -> Option<Cells<D>> {
         let blocks = self.existing_nested_blocks(name, RESIDUAL_COLUMNS[0]);
-        let first_block = blocks.first()?;
-        let exists = |suffix: &&str| self.pass.store.contains(&format!("{first_block}{suffix}"));
-        let mut suffixes = RESIDUAL_COLUMNS.to_vec();
-        if ACCUMULATOR_COLUMNS.iter().all(exists) {
-            suffixes.extend(ACCUMULATOR_COLUMNS);
-        }
-        let targets = self.take_targets(&blocks, &suffixes, x.len)?;
+        let len = acc.len / 2;
+        let targets = self.take_targets(&blocks, &RESIDUAL_COLUMNS, len)?;
         let (_bias_buffer, bias) = self.upload_biases(&spec.bias);
-        let [addresses, log] = targets.args();
         let [low, shift, stream] =
             [spec.low, spec.shift, self.input.model.stream_log].map(|bits| Arg::U32(bits.into()));
         let args = [
             acc.arg(),
-            x.arg(),
+            x.map_or(NULL, Cells::arg),
             bias,
-            self.rows_arg(),
-            self.token_arg(),
             low,
             shift,
             stream,
-            u32_arg(targets.kinds),
-            addresses,
-            log,
             self.padding_arg(),
             self.pass.findings.overflow_flag(overflow),
         ];
-        Some(self.compute_cells("added_cells", x.len, &args))
+        Some(self.compute_runs("added_cells", len, &[&args, &targets.args()]))
     }
 }

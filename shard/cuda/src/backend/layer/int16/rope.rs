@@ -67,8 +67,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         [cos, sin]: &[Buffer<D>; 2],
     ) -> Option<Cells<D>> {
         let model = self.input.model;
-        let out = self.pass.allocate_cells(y.len);
-        let pairs = y.len / 2;
+        let targets = self.take_named(name, &[""], y.len)?;
         let low_log = model.order().low_log();
         let table_offset = size_of::<i32>() * self.first_row;
         let args = [
@@ -76,17 +75,11 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             cos.arg_at(table_offset),
             sin.arg_at(table_offset),
             u64_arg(self.input.positions.len()),
-            self.rows_arg(),
+            u32_arg(y.len / self.rows() / 2),
             u32_arg(low_log),
             u32_arg(model.qk_part_log()),
-            u64_arg(heads as usize >> low_log),
-            u64_arg(pairs),
-            out.arg(),
+            u32_arg(heads as usize >> low_log),
         ];
-        self.pass
-            .backend
-            .launch_over("turn_cells", pairs as u64, &args);
-        self.write_column(&out, name, "")?;
-        Some(out)
+        Some(self.compute_runs("turn_cells", y.len, &[&args, &targets.args()]))
     }
 }

@@ -5,6 +5,7 @@ use super::super::column_store::block_names;
 use super::super::gather::NO_INDEX;
 use super::attention::{WEIGHT_COLUMNS, softmax_row_columns};
 use super::{Cells, Int16Pass, NULL};
+use crate::backend::launch::WARP_SIZE;
 use crate::backend::multiply::ROUTED_COLUMNS;
 use crate::device::{Arg, Device};
 use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, LayerFeatures};
@@ -96,9 +97,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         normed: &Cells<D>,
     ) -> Option<Routes<D>> {
         let rows = self.rows();
-        let matrix = self.pass.matrices[self.matrix_index(FeatureMatrix::Router)?];
-        let inputs = self.pass.limb_inputs(normed, rows, 1, 0);
-        let acc = self.pass.multiply(&[matrix], None, &inputs, rows)?;
+        let acc = self.multiply_feature(FeatureMatrix::Router, normed, 1, 0)?;
         self.write_column(&acc, "router", ".acc")?;
         let blocks = block_names("router", self.blocks.count);
         let cells = self.take_targets(&blocks, &cell_suffixes(spec), spec.padded_count() * rows)?;
@@ -132,7 +131,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         ];
         self.pass
             .backend
-            .launch_over("route_tokens", rows as u64, &args);
+            .launch_over("route_tokens", rows as u64 * u64::from(WARP_SIZE), &args);
         let routes = Routes::new(
             experts.data.read_words(0, experts.len),
             weights,

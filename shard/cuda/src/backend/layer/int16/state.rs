@@ -52,7 +52,7 @@ impl<D: Device> NewState<D> {
 }
 
 /// Returns the keys (`half` 0) or the values (1) of each page.
-fn halves<D: Device>(pages: &[Buffer<D>], half: usize) -> Vec<Buffer<D>> {
+pub(super) fn halves<D: Device>(pages: &[Buffer<D>], half: usize) -> Vec<Buffer<D>> {
     let half = |page: &Buffer<D>| page.slice(half * page.len() / 2, page.len() / 2);
     pages.iter().map(half).collect()
 }
@@ -141,22 +141,5 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             (self.pass.backend).launch_over("placed_columns", x.len as u64, &args);
         }
         Some(())
-    }
-
-    /// Puts the tokens of `pages` before the rows of each channel of `own`, which are the keys
-    /// (`half` 0) or the values (1).
-    pub(super) fn after_pages(&self, pages: &[Buffer<D>], half: usize, own: Cells<D>) -> Cells<D> {
-        if pages.is_empty() {
-            return own;
-        }
-        let addresses = self.pass.backend.addresses_of(&halves(pages, half));
-        let len = own.len + own.len / self.rows() * pages.len() * PAGE_TOKENS;
-        let args = [
-            addresses.arg(),
-            u32_arg(pages.len()),
-            own.arg(),
-            u32_arg(self.rows()),
-        ];
-        self.compute_cells("join_pages", len, &args)
     }
 }

@@ -354,3 +354,14 @@ fn a_fork_outlives_its_original_and_has_the_rows_and_tokens_of_a_computed_sequen
         }
     }
 }
+
+#[test]
+fn rows_of_any_shape_are_transposed() {
+    for (count, width) in [(0, 5), (1, 1), (16, 32), (37, 21)] {
+        let values: Vec<i32> = (0..count * width).collect();
+        let rows: Vec<&[i32]> = values.chunks(width as usize).collect();
+        let column = |channel| (0..count).map(move |row| row * width + channel);
+        let expected: Vec<i32> = (0..width).flat_map(column).collect();
+        assert_eq!(channel_major(&rows), expected, "{count} x {width}");
+    }
+}
