@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// Maximum number of groups that an engine remembers having run: more than any model has by default.
 pub(super) const MAX_RECENT_GROUPS: usize = 128;
 
-/// Maximum number of sizes of text whose estimates are cached: all that a busy server sees.
+/// Maximum number of sizes of text whose estimates are cached.
 pub(super) const MAX_ESTIMATED_SIZES: usize = 256;
 
 /// The size of the weights of a group that has run on this engine.

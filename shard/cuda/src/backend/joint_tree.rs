@@ -13,8 +13,8 @@ use obelysk_protocol::verifier::joint::MAX_PACKED_ROWS;
 use obelysk_shard::kernels::groups::{JointTreeKernels, ResidentTree};
 use obelysk_shard::kernels::{CodeShape, Masks};
 
-/// A group's tree stays on the GPU if it takes at most the free memory divided by this number. The
-/// trees of all groups of a proof then take too little to displace anything.
+/// A group's tree stays on the GPU if it takes at most the free memory divided by this number. Their
+/// total has no limit of its own: 16 trees take at most a sixteenth of that memory.
 const RESIDENT_TREE_DIVISOR: usize = 256;
 
 /// The upper levels of a joint tree, with their GPU.
